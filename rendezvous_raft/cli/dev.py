@@ -24,6 +24,7 @@ from rendezvous_raft.devcluster.announcements import wait_until_announced
 from rendezvous_raft.devcluster.cluster import (
     CLIENT_NAMES,
     MONITOR,
+    MONITOR_FILE,
     ClusterSettings,
     DevCluster,
     NodeChange,
@@ -225,6 +226,7 @@ def dev(
         temporary = data_dir is None
         if data_dir is None:
             data_dir = stack.enter_context(temporary_directory("rendezvous-dev-"))
+        monitor_file = monitors or data_dir / MONITOR / MONITOR_FILE
         settings = ClusterSettings(
             node_count=nodes,
             regions=regions,
@@ -235,6 +237,7 @@ def dev(
             compat=compat,
             restart=restart,
             watches=watches,
+            monitor_file=None if no_store and not monitors else monitor_file.absolute(),
             store=None
             if no_store or watches
             else StoreSettings(services=services, replication_delay_s=replication_delay_ms / 1_000),

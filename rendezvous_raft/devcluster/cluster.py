@@ -46,6 +46,7 @@ from rendezvous_raft.devcluster.topology import (
     plan_store,
 )
 from rendezvous_raft.protocol.limits import NODE_NAME_PATTERN
+from rendezvous_raft.settings.node import DEV_MONITOR_FILE_VARIABLE
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole
@@ -75,6 +76,7 @@ CERTIFICATES_VALID_FOR = timedelta(days=90)
 
 MONITOR = "monitor"
 """Name of the monitor's process. Nodes have names such as `n1`."""
+MONITOR_FILE = "monitor.toml"
 
 
 class PortsTaken(Exception):
@@ -135,6 +137,8 @@ class ClusterSettings:
     ready_timeout_s: float = READY_TIMEOUT_S
     watches: tuple[Mapping[str, object], ...] = field(default=(), repr=False)
     """Without a `store`: the `watch` tables for the process `MONITOR`."""
+    monitor_file: Path | None = None
+    """The monitor's settings file, which the console names in its advice."""
     shard: str = ""
     """Makes it a further shard of the cluster in `data_dir`, with its id and its authority."""
 
@@ -342,6 +346,7 @@ class DevCluster:
                 command=self._command(node, config_path),
                 http_address=node.http_address,
                 log_path=config_path.with_name("node.log"),
+                environment={DEV_MONITOR_FILE_VARIABLE: str(settings.monitor_file or "")},
             )
         if settings.store is not None and store_plan is not None:
             self._processes[MONITOR] = await self._start_store(settings.store, store_plan)
@@ -452,7 +457,7 @@ class DevCluster:
             probes=probes,
             tls=tls,
         )
-        config_path = directory / "monitor.toml"
+        config_path = directory / MONITOR_FILE
         _write_private(config_path, text)
         return NodeProcess(
             name=name,

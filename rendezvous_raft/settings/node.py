@@ -42,6 +42,8 @@ DEFAULT_GRPC_ADDRESS = "127.0.0.1:7600"
 DEFAULT_HTTP_ADDRESS = "127.0.0.1:7601"
 SOLE_RAFT_ADDRESS = "127.0.0.1:0"
 """For a node without peers. Any free port will do, because nobody connects to it."""
+DEV_MONITOR_FILE_VARIABLE = "_RENDEZVOUS_DEV_MONITOR_FILE"
+"""No setting: `rendezvous dev` tells its nodes which file the console's advice must name."""
 COMPAT_SETTINGS = ("compat_main_address", "compat_words23_address")
 COMPAT_NAME_LENGTH_MAX = 48
 """The compat ports generate ids such as `rv_<name>_<k>:rv_<name>_<n>`. An id contains the name of

@@ -14,7 +14,7 @@ from scripted_node import ScriptedNode
 
 from chaos.benches.virtual_time import advance, in_virtual_time, now_s
 from rendezvous_raft import errors
-from rendezvous_raft.server.console import merging, pacing, views
+from rendezvous_raft.server.console import advice, merging, pacing, views
 from rendezvous_raft.types import Role
 
 
@@ -174,6 +174,40 @@ def test_a_healthy_short_wait_gets_no_advice(
     (part,) = merged([node])["waits"]["oldest"][0]["holders"][0]["regions"]
     assert (part["closer"], command in part["command"]) == (closer, True)
     assert bool(part["advice"]) == bool(part["command"]) == bool(command)
+
+
+def test_advice_names_the_settings_file_of_the_monitor_if_it_is_known() -> None:
+    branch = {"branch_id": "-b", "service": "posts", "kind": "regional", "monitored": True}
+    places = [{"service": "posts", "region": "eu", "monitors": 1}]
+    known = advice.Circumstances(places, (), "", "/dev data/monitor.toml")
+    part = {"region": "eu", "subscribers": 1}
+    found = advice.advise(branch | {"registered_at_ms": 0}, part, known, 6_000)["command"]
+    assert found == "rendezvous monitor probe -c '/dev data/monitor.toml' --region eu -- -b"
+
+
+DEAD = [merging.Answer(name, "eu", name, error=errors.Unreachable("no")) for name in ("n2", "n3")]
+
+
+@pytest.mark.parametrize(
+    ("not_ready", "others", "closer"),
+    [
+        (["raft: no leader"], DEAD, "Nobody can close it: the cluster has lost its quorum"),
+        (["disk: full"], [], "Nobody can close it: no node of the cluster is ready (disk: full)"),
+        ([], DEAD[:1], "NO MONITOR; no answer from n2"),
+    ],
+)
+def test_advice_blames_the_monitors_only_in_a_working_cluster(not_ready, others, closer) -> None:
+    part = {"region": "eu", "subscribers": 0, "status": "open"}
+    branch = {"branch_id": "b", "service": "posts", "kind": "regional", "monitored": True}
+    described = {"node": "n1", "revision": 1, "answered_at_ms": 0, "waiters": []}
+    described["branches"] = [branch | {"registered_at_ms": 0, "regions": [part]}]
+    shard = merging.ShardAnswers("home", "active", (view_of("n1", not_ready=not_ready), *others))
+    found = merging.request(shard, [merging.Answer("n1", "eu", "n1", described), *others])
+    (part,) = found["branches"][0]["regions"]
+    assert part["closer"] == closer
+    assert ("branch close" in part["command"]) == (not not_ready) == (not found["caveat"])
+    problems = merging.overview([shard], with_requests=True)["problems"]
+    assert ("the cluster has lost its quorum" in problems) == (others == DEAD)
 
 
 @in_virtual_time

@@ -8,27 +8,21 @@ node would have contributed is reported as missing, and never as healthy.
 from __future__ import annotations
 
 import heapq
-import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from pydantic import TypeAdapter
 
 from rendezvous_raft import errors
 from rendezvous_raft.node.overview import PLACES_MAX, WAITS_MAX, lag_problems
 from rendezvous_raft.protocol.pushback import shed_warnings
-from rendezvous_raft.settings.inputs import suggestion
+from rendezvous_raft.server.console.advice import Circumstances, View, advise, count_monitors
 from rendezvous_raft.tls.protection import SecurityStatus, cluster_warnings
 
-View = dict[str, Any]
-"""What `views.py` returns, after it has been through JSON."""
 _SECURITY = TypeAdapter(SecurityStatus)
 CLOCK_SPREAD_S_MAX = 30.0
 """Views are a few seconds apart. A larger difference between their times is a wrong clock."""
-HEALTHY_OPEN_S = 5.0
-"""A branch may be open for so long before its lag turns yellow and it gets advice."""
 LISTED_MAX = 3
 """Problems of one kind that the banner names."""
 
@@ -65,6 +59,8 @@ class ShardAnswers:
     name: str
     state: str
     nodes: tuple[Answer, ...]
+    is_alone: bool = True
+    """Whether the cluster has no other shard."""
 
     @property
     def views(self) -> list[View]:
@@ -81,7 +77,9 @@ def best(answers: Iterable[Answer]) -> View | None:
     )
 
 
-def overview(shards: Sequence[ShardAnswers], *, with_requests: bool) -> View:
+def overview(
+    shards: Sequence[ShardAnswers], *, with_requests: bool, monitor_file: str = ""
+) -> View:
     """Returns the members, services and waits of all shards."""
     shards = _without_own_faults(shards)
     of_shards = [_places(shard) for shard in shards]
@@ -105,11 +103,11 @@ def overview(shards: Sequence[ShardAnswers], *, with_requests: bool) -> View:
         "places": places if with_requests else [{**one, "request_id": None} for one in places],
         "has_more_places": has_more or len(merged) > PLACES_MAX,
         "is_lag_complete": all(shard["health"] == "up" for shard in summaries),
-        "waits": _waits(shards, of_shards) if with_requests else None,
+        "waits": _waits(shards, of_shards, monitor_file) if with_requests else None,
     }
 
 
-def request(shard: ShardAnswers, answers: Sequence[Answer]) -> View:
+def request(shard: ShardAnswers, answers: Sequence[Answer], *, monitor_file: str = "") -> View:
     """Returns the newest description of a request, with the waits and subscribers of all nodes.
 
     Raises:
@@ -118,7 +116,8 @@ def request(shard: ShardAnswers, answers: Sequence[Answer]) -> View:
     views = [answer.view for answer in answers if answer.view]
     if not views:
         raise _why_undescribed(shard, answers)
-    newest = max(views, key=lambda view: view["revision"])
+    ready = {node.name for node in shard.nodes if node.is_ready}
+    newest = max(views, key=lambda view: (view["revision"], view["node"] in ready))
     subscribers: Counter[tuple[str, str]] = Counter()
     for branch in (branch for view in views for branch in view["branches"]):
         for part in branch["regions"]:
@@ -127,15 +126,25 @@ def request(shard: ShardAnswers, answers: Sequence[Answer]) -> View:
     silent = [
         one.name for one in answers if not (one.view or isinstance(one.error, errors.NotFound))
     ]
-    places = _places(shard)
+    known = Circumstances(_places(shard), silent, _outage(shard), monitor_file)
     for branch in newest["branches"]:
         for part in (part for part in branch["regions"] if part["status"] == "open"):
             part["subscribers"] = subscribers[branch["branch_id"], part["region"]]
-            part.update(_advice(branch, part, places, silent, newest["answered_at_ms"]))
+            part.update(advise(branch, part, known, newest["answered_at_ms"]))
     answered = {view["node"] for view in views}
     own = [one for view in views for one in view["waiters"] if one["node"] == view["node"]]
     leased = [one for one in newest["waiters"] if one["node"] not in answered]
-    return {**newest, "waiters": [*own, *leased], "shard": shard.name, "silent": silent}
+    caveat = ""
+    if newest["node"] not in ready:
+        cause = known.outage or f"{newest['node']} is not ready"
+        caveat = f"This may be out of date, because {cause}."
+    return {
+        **newest,
+        "waiters": [*own, *leased],
+        "shard": shard.name,
+        "caveat": caveat,
+        "waits_note": _waits_note(silent, [known.outage]),
+    }
 
 
 def _why_undescribed(shard: ShardAnswers, answers: Sequence[Answer]) -> errors.RendezvousError:
@@ -160,6 +169,8 @@ def _problems(
     if is_sharded and summary["health"] == "down":
         yield f"shard {shard.name} is down"
         return
+    if _has_lost_quorum(shard):
+        yield _outage(shard)
     for node, one in zip(shard.nodes, summary["members"], strict=True):
         if one["health"] == "not_ready":
             yield f"{one['name']} is not ready ({one['problem']})"
@@ -184,6 +195,24 @@ def _problems(
     yield from lags if len(lags) < LISTED_MAX else [f"visibility lags in {len(lags)} places"]
     calls = [f"{v['name']}: {text}" for v in shard.views for text in v["failing_calls"]]
     yield from calls[:LISTED_MAX]
+
+
+def _outage(shard: ShardAnswers) -> str:
+    """Returns why the shard can close no branch. Empty: a node is ready, or may be."""
+    if _shard(shard)["health"] != "down":
+        return ""
+    subject = "the cluster" if shard.is_alone else f"the shard {shard.name}"
+    if _has_lost_quorum(shard):
+        return f"{subject} has lost its quorum"
+    checks = dict.fromkeys(check for view in shard.views for check in view["not_ready"])
+    return f"no node of {subject} is ready ({'; '.join(checks)})"
+
+
+def _has_lost_quorum(shard: ShardAnswers) -> bool:
+    """Returns whether no node is ready, and too few voters are left for a majority."""
+    summary = _shard(shard)
+    voters = [one["health"] for one in summary["members"] if one["standing"] == "voter"]
+    return summary["health"] == "down" and 2 * voters.count("down") >= len(voters)
 
 
 def _has_wrong_clock(shard: ShardAnswers) -> bool:
@@ -322,6 +351,7 @@ def _places(shard: ShardAnswers) -> list[View]:
             - one["lone_monitors"]
             + lone[one["service"], one["region"]],
             "is_lag_known": one["lag_s"] is not None,
+            "are_monitors_known": any(node.is_ready for node in shard.nodes),
         }
         for one in places
     ]
@@ -333,38 +363,46 @@ def _worse(one: View, other: View) -> View:
         **max(one, other, key=lambda place: place["lag_s"] or 0),
         "monitors": min(one["monitors"], other["monitors"]),
         "is_lag_known": one["is_lag_known"] and other["is_lag_known"],
+        "are_monitors_known": one["are_monitors_known"] and other["are_monitors_known"],
     }
 
 
 # Waits
 
 
-def _waits(shards: Sequence[ShardAnswers], places: Sequence[list[View]]) -> View:
-    total, of_nodes, missing = 0, [], []
-    for shard, known in zip(shards, places, strict=True):
+def _waits(shards: Sequence[ShardAnswers], places: Sequence[list[View]], monitor_file: str) -> View:
+    total, of_nodes, missing, outages = 0, [], [], []
+    for shard, of_shard in zip(shards, places, strict=True):
         silent = [node.name for node in shard.nodes if not node.view]
+        known = Circumstances(of_shard, silent, _outage(shard), monitor_file)
+        outages.append(known.outage)
         for node in shard.nodes:
             if node.view and (waits := node.view["waits"]):
                 total += waits["total"]
                 now_ms = node.view["now_ms"]
-                of_nodes.append([(one, shard, now_ms, known, silent) for one in waits["oldest"]])
+                of_nodes.append([(one, shard, now_ms, known) for one in waits["oldest"]])
             else:
                 missing.append(node.name)
     # A node measures its waits one after the other. Sorting them could swap two at each poll.
     rows = list(heapq.merge(*of_nodes, key=lambda row: -row[0]["first"]["blocked_for_s"]))
-    return {"total": total, "oldest": [_wait(*row) for row in rows[:WAITS_MAX]], "missing": missing}
+    none = f"No wait is blocked{' at the nodes that have answered' if missing else ''}."
+    return {
+        "total": total,
+        "oldest": [_wait(*row) for row in rows[:WAITS_MAX]],
+        "missing": missing,
+        "none": "Unknown." if all(outages) else none,
+        "note": _waits_note(missing, outages),
+    }
 
 
-def _wait(
-    wait: View, shard: ShardAnswers, now_ms: int, places: list[View], silent: list[str]
-) -> View:
+def _wait(wait: View, shard: ShardAnswers, now_ms: int, known: Circumstances) -> View:
     """Returns a blocked wait, with advice for each branch and region that blocks it."""
 
     def advised(branch: View, part: View) -> View:
         # The node of the wait knows only its own subscribers. Others may have other tags.
-        monitors = _count_monitors(places, branch["service"], part["region"])
+        monitors = count_monitors(known.places, branch["service"], part["region"])
         counted = {**part, "subscribers": max(monitors, part["subscribers"])}
-        return counted | _advice(branch, counted, places, silent, now_ms)
+        return counted | advise(branch, counted, known, now_ms)
 
     holders = [
         {**branch, "regions": [advised(branch, part) for part in branch["regions"]]}
@@ -373,50 +411,13 @@ def _wait(
     return {**wait, "holders": holders, "shard": shard.name, "now_ms": now_ms}
 
 
-def _count_monitors(places: Sequence[View], service: str, region: str) -> int:
-    return sum(
-        place["monitors"]
-        for place in places
-        if place["service"] == service and region in {place["region"], ""}
-    )
-
-
-def _advice(
-    branch: View, part: View, places: Sequence[View], silent: Sequence[str], now_ms: int
-) -> View:
-    """Says who will close a branch in a region, and what an operator can do (docs/explain.md).
-
-    A young branch that somebody will close is healthy, and gets no advice.
-    """
-    region, service, count = part["region"], branch["service"], part["subscribers"]
-    where = ["--region", region] if region else ["--all-regions"]
-    command = ["branch", "close", branch["branch_id"], *where]
-    is_alarm = False
-    if not branch["monitored"] or branch["kind"] == "regionless":
-        closer = "unmonitored: its writer closes it"
-        advice = "No monitor looks for it. If its writer has failed, close it:"
-    elif count:
-        # The count includes those who only observe, such as `rendezvous watch`.
-        monitors = min(count, _count_monitors(places, service, region))
-        closer = f"{monitors} monitor{'' if monitors == 1 else 's'}"
-        closer = closer if monitors else "no monitor seen"
-        advice = "If it stays open, the monitor does not find the data, or has other tags. Check:"
-        command = ["monitor", "probe", branch["branch_id"], "-c", "monitor.toml"]
-    else:
-        is_alarm = True
-        closer = "NO MONITOR" + (
-            f"; no answer from {', '.join(silent)}" if silent else " will close it"
+def _waits_note(silent: Sequence[str], outages: Iterable[str]) -> str:
+    """Returns why waits may be blocked although no node shows them."""
+    notes = [f"The waits of {', '.join(silent)} are missing."] if silent else []
+    if causes := " and ".join(filter(None, outages)):
+        notes.insert(
+            0,
+            f"Readers may be blocked that are not shown: {causes}, and a node that is cut off"
+            " sends waits back to their callers, which keep trying.",
         )
-        watched = [(one["service"], one["region"]) for one in places if one["monitors"]]
-        if regions := [one for name, one in watched if name == service]:
-            similar = suggestion(region, set(regions) - {region})
-        else:
-            similar = suggestion(service, (name for name, _ in watched))
-        advice = (
-            "Start a monitor for this service and region, or compare its names and tags with the"
-            f" branch's{similar or '.'} If the data will never arrive, close the branch:"
-        )
-    text = shlex.join(["rendezvous", *command])
-    if not is_alarm and now_ms - branch["registered_at_ms"] < 1000 * HEALTHY_OPEN_S:
-        advice = text = ""
-    return {"closer": closer, "is_alarm": is_alarm, "advice": advice, "command": text}
+    return " ".join(notes)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from rendezvous_raft import errors
 from rendezvous_raft.node.names import nearest
-from rendezvous_raft.server.console.merging import View
+from rendezvous_raft.server.console.advice import View
 
 PAGE_SIZE = 20
 """Requests on one page."""

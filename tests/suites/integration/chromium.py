@@ -24,6 +24,7 @@ FLAGS = (
     "--headless",
     "--disable-gpu",
     "--disable-quic",
+    "--blink-settings=primaryHoverType=2,availableHoverTypes=2",  # a mouse
     "--disable-dev-shm-usage",
     "--no-first-run",
     "--no-proxy-server",
@@ -112,8 +113,20 @@ class Page:
                 pytest.fail(f"{selector} lacks {wanted}: {text!r}\n{whole}\n{self.errors}")
             await asyncio.sleep(0.05)
 
-    async def press(self, key: str) -> None:
-        fields = {"key": key, "windowsVirtualKeyCode": KEYS[key]}
+    async def point_at(self, element: str, *, clicks: bool = False) -> None:
+        """Moves the pointer to the element that an expression returns. A click takes a moment."""
+        await self.evaluate(f"{element}.scrollIntoView({{block: 'nearest'}})")
+        box = await self.evaluate(f"{element}.getClientRects()[0].toJSON()")
+        at = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+        await self.call("Input.dispatchMouseEvent", type="mouseMoved", **at)
+        for kind in ("mousePressed", "mouseReleased") if clicks else ():
+            await asyncio.sleep(0.1)
+            await self.call(
+                "Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **at
+            )
+
+    async def press(self, key: str, *, shift: bool = False) -> None:
+        fields = {"key": key, "windowsVirtualKeyCode": KEYS[key], "modifiers": 8 * shift}
         text = "\r" if key == "Enter" else ""
         await self.call("Input.dispatchKeyEvent", type="keyDown", text=text, **fields)
         await self.call("Input.dispatchKeyEvent", type="keyUp", **fields)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import signal
 import ssl
 from collections.abc import AsyncIterator
@@ -24,9 +25,12 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from chromium import PATIENCE_S, Page, chromium
-from support.cluster import start_server
+from click.testing import CliRunner
+from support.cluster import activate_commands, start_server
 from support.patient_nodes import patient_node
+from support.waiting import until
 
+from rendezvous_raft.cli.app import app
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.shard_admin import ShardAdmin
@@ -203,23 +207,34 @@ async def test_an_operator_sees_an_incident(
     await page.text("#request", "0 of 2 branches open")
     assert_clean(page, origin)
 
-    await lose_the_rest(page, cluster, leader.name, follower.name)
+    await lose_the_rest(page, client, cluster, leader.name, follower.name)
     assert_clean(page, origin, but="net::ERR_")
 
 
-async def lose_the_rest(page: Page, cluster: DevCluster, leader: str, follower: str) -> None:
+async def lose_the_rest(
+    page: Page, client: AsyncClient, cluster: DevCluster, leader: str, follower: str
+) -> None:
     """Kills the leader, and then the follower that serves the page."""
-    # Without a majority, nothing is green.
+    await client.register_branch("timeline", regions=["eu"], request_id="publish-4711")
+    await page.text("#request", "1 of 3 branches open", "monitor")
+
+    # Without a majority, nothing is green, and the advice does not blame the monitors.
     cluster.process(leader).kill()
     await page.emulate(width=1200)
     await page.text("#summary .bad", "shard home is down")
     await page.text("#members .bad", "not ready", "no leader")
     assert await page.text(".ok") == ""
+    cause = "the shard home has lost its quorum"
+    advice = await page.text("#request", f"Nobody can close it: {cause}", "may be out of date")
+    assert not any(wrong in advice for wrong in ("NO MONITOR", "branch close"))
+    await page.text("#waits", f"Readers may be blocked that are not shown: {cause}")
     await save(page, "no-majority")
 
     cluster.process(follower).kill()
     await page.text(".stale #summary .bad", f"{follower} does not answer", "what you see is from")
     await save(page, "no-answer")
+    await page.evaluate("document.querySelector('#pause').click()")
+    await page.text(".stale #summary .bad", "Paused", f"{follower} does not answer")
 
 
 async def listed(page: Page, *ids: str) -> None:
@@ -343,6 +358,132 @@ async def test_the_keyboard_pages_through_requests_and_branches(
     await press_link(page, "#request a", "Next branches")
     await page.text("#request", "b100", "First branches")
     assert await focused(page) == "Next branches"
+
+
+async def one_node(stack: AsyncExitStack) -> tuple[str, str, AsyncClient]:
+    """Returns the address of a node's console, that of its gRPC port, and a client."""
+    config = NodeConfig(grpc_address="127.0.0.1:0", http_address="127.0.0.1:0", drain_timeout_s=0)
+    server = await start_server(stack, config)
+    await activate_commands(server.node)
+    client = await stack.enter_async_context(AsyncClient(server.grpc_address))
+    return f"http://{server.http_address}/console/", server.grpc_address, client
+
+
+async def run_command(endpoint: str, text: str) -> str:
+    """Runs a command line that must succeed, and returns its output."""
+    words, variables = shlex.split(text)[1:], {"RENDEZVOUS_ENDPOINTS": endpoint}
+    result = await asyncio.to_thread(CliRunner().invoke, app, words, env=variables)
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+async def test_only_the_close_of_a_monitor_looks_replicated(
+    page: Page, stack: AsyncExitStack
+) -> None:
+    origin, endpoint, client = await one_node(stack)
+    for branch_id in "failed", "-stuck":
+        await client.register_branch("posts", regions=REGIONS, branch_id=branch_id, request_id="r")
+    await client.close_branch("failed", all_regions=True)  # as a shim does if its write raises
+    await client.close_branch("-stuck", "eu")
+    await client.close_branch("-stuck", "us")
+    late = [f"late-{n}" for n in range(5)]
+    names = {"request_id": "r", "service": "posts", "region": "eu", "await_registration": 200}
+    in_background(stack, client.wait_request(required_branches=late, timeout=240, **names))
+    await page.visit(f"{origin}#request=r")
+    reasons = await page.text("#waits", "late-2 is required", "and 2 more required")
+    assert "has not used" not in reasons + await page.text("#request", *late)
+
+    # The advised command works for an id that looks like an option, and wraps between its words.
+    await page.emulate(width=360)
+    await save(page, "advice-narrow")
+    words = "[...document.querySelectorAll('#request .command span')]"
+    assert "--region ap" in await page.evaluate(f"{words}.map(word => word.innerText)")
+    assert await page.evaluate(f"new Set({words}.map(word => word.offsetHeight)).size") == 1
+    await run_command(endpoint, await page.text("#request .command", "branch close"))
+    await page.emulate(width=1200)
+    await page.text("#request", "ap closed by hand after", "eu closed after", "eu withdrawn after")
+    await save(page, "endings")
+    colours = await page.evaluate(
+        "[...document.querySelectorAll('.track i')].map(i => getComputedStyle(i).backgroundColor)"
+    )
+    *withdrawn, by_hand, in_eu, in_us = colours
+    assert in_eu == in_us not in {*withdrawn, by_hand}
+    shown = await run_command(endpoint, "rendezvous request show r")
+    assert "ap=withdrawn, eu=withdrawn, us=withdrawn" in shown
+    assert "ap=by_hand\n" in shown
+    assert_clean(page, origin)
+
+
+async def test_the_list_says_when_it_is_held_and_the_chosen_request_comes_into_view(
+    page: Page, stack: AsyncExitStack
+) -> None:
+    origin, _, client = await one_node(stack)
+    ids, regions = [f"r{n:02}" for n in range(20)], [f"region-{n}" for n in range(6)]
+    for one in ids:
+        service = "mails " if one == "r18" else "posts"
+        await client.register_branch(service, regions=regions, branch_id=f"b{one}", request_id=one)
+    await page.visit(f"{origin}#request=r00")
+    is_in_view = (
+        "(box => box.top > document.querySelector('#summary').offsetHeight"
+        " && box.bottom < innerHeight)"
+        "(document.querySelector('#request > p').getBoundingClientRect())"
+    )
+    await page.text("#request", "br00")
+    await until(lambda: page.evaluate(is_in_view), "the request in view")
+
+    # The banner never covers the focus.
+    await page.evaluate("document.querySelector('#request-id').focus()")
+    for _ in range(26):
+        await page.press("Tab", shift=True)
+        assert await page.evaluate(
+            "document.activeElement.getBoundingClientRect().top"
+            " >= document.querySelector('#summary').getBoundingClientRect().bottom"
+        )
+    await page.evaluate("document.activeElement.blur()")
+
+    # Under the pointer, the rows keep their places, but not their states.
+    second = "document.querySelectorAll('#requests a')[1]"
+    await page.point_at(second)
+    await client.close_branch("br19", all_regions=True)
+    await client.register_request("new")
+    await page.text("#held", "The list is held")
+    await page.text("#requests", "r19 posts settled", "r00 posts ? not updated")
+    await listed(page, *reversed(ids))
+    await save(page, "held")
+    await page.point_at("document.querySelector('h1')")
+    await listed(page, "new", *ids[:0:-1])
+    assert await page.text("#held") == ""
+
+    # A click applies both the typed service and the request.
+    await page.evaluate("document.querySelector('#service').focus()")
+    await page.call("Input.insertText", text="mails")
+    await page.point_at(second, clicks=True)
+    await page.text("#request", "br19")
+    await page.text("#requests", "uses the service mails. Did you mean mails␣?")
+    await choose(page, service="posts", state="")
+    await listed(page, "r19", *ids[17::-1])
+
+    # While the page is paused, a click loads its request, but not the list.
+    await page.point_at("document.querySelector('#pause')", clicks=True)
+    await page.text(".stale #summary", "Paused")
+    await client.register_branch("posts", regions=["region-0"], request_id="newer")
+    await page.point_at(second, clicks=True)
+    await page.text("#request", "br17")
+    await until(lambda: page.evaluate(is_in_view), "the request in view")
+    assert "newer" not in await page.text("#requests")
+
+    # On a phone, each tile has the name of its region above it.
+    await page.evaluate("document.querySelector('#pause').click()")
+    await page.emulate(width=360)
+    await page.text("body:not(.stale) #services", "region-5")
+    await save(page, "six-regions-narrow")
+    cells = await page.evaluate(
+        "[...document.querySelectorAll('#services tbody tr:last-child td')].map(c => c.innerText)"
+    )
+    assert [cell.split()[0] for cell in cells] == regions
+    assert await page.text("#services thead") == ""
+    assert await page.evaluate("document.documentElement.scrollWidth") == 360
+    assert_clean(page, origin)
 
 
 async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(

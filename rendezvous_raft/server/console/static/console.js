@@ -6,8 +6,6 @@
 const POLL_MS = 1000;
 const TIMEOUT_MS = 6000;
 const LAG_WARN_S = 5;
-const LAG_BAD_S = 60;
-const ENTRIES_WARN = 1000;
 const COLUMNS_MAX = 16;
 
 const $ = (id) => document.getElementById(id);
@@ -59,7 +57,9 @@ function draw(id, ...parts) {
   (links.find((a) => a.text === text) ?? near ?? $(`${id}-title`)).focus({ preventScroll: true });
 }
 
-const named = (text) => el("bdi", text); // a right-to-left name must not reorder its neighbours
+// A right-to-left name must not reorder its neighbours, and odd spaces must show.
+const named = (text) =>
+  el("bdi", text.replace(/^ +| +$| {2,}|[^\S ]/g, (s) => "␣".repeat(s.length)));
 const count = (n, one, many = `${one}s`) => `${n.toLocaleString("en")} ${n === 1 ? one : many}`;
 const clock = (date) => `${date.toISOString().slice(11, 19)} UTC`;
 const locked = (id) => draw(id, el("p", "Not shown without the role viewer."));
@@ -101,34 +101,17 @@ const requestLink = (request, text = el("code", request), from = 0) =>
 const isSharded = (view) => view.shards.length > 1;
 const allMembers = (view) => view.shards.flatMap((shard) => shard.members);
 
-function memberTile(member, shard) {
-  const leads = member.name === shard.leader;
-  let [level, state] = {
-    up: ["ok", leads ? "★ leader" : "follower"],
-    not_ready: ["bad", "✕ not ready"],
-    down: ["bad", "✕ DOWN"],
-  }[member.health] ?? ["unknown", "? unknown"];
-  const warnings = [...member.failures, ...member.warnings];
-  if (level === "ok" && (member.lag > ENTRIES_WARN || warnings.length)) level = "warn";
-  const lag = member.lag === null ? "lag unknown" : `lag ${count(member.lag, "entry", "entries")}`;
-  const facts = [
-    member.health === "up" && (leads ? `term ${shard.term}` : lag),
-    member.problem,
-    member.is_own && "this node",
-    member.standing !== "voter" && member.standing,
-  ];
-  return el(
+const memberTile = ({ level, name, state, lines }) =>
+  el(
     `li.tile.${level}`,
-    el("div.name", el("b", member.name), el("b", state)),
-    el("small", facts.filter(Boolean).join(" · ")),
-    warnings.map((text) => el("small", `▲ ${text}`)),
+    el("div.name", el("b", name), el("b", state)),
+    lines.map((text) => el("small", text)),
   );
-}
 
 function shardTiles(shard, view) {
   const regions = [...new Set(shard.members.map((member) => member.region))];
   const tiles = (region) =>
-    shard.members.filter((one) => one.region === region).map((one) => memberTile(one, shard));
+    shard.members.filter((one) => one.region === region).map(memberTile);
   const state = shard.health === "down" ? el("span.alarm", "✕ DOWN") : shard.state;
   return [
     isSharded(view) && el("p.shard", el("b", `Shard ${shard.name}`), " · ", state),
@@ -152,22 +135,13 @@ function drawMembers(view) {
 
 // Services
 
-function placeLevel(place, view) {
-  if (place.lag_s >= (place.monitors ? LAG_BAD_S : LAG_WARN_S)) return "bad";
-  if (place.lag_s >= LAG_WARN_S) return "warn";
-  return place.monitors && place.is_lag_known && view.is_lag_complete ? "ok" : "unknown";
-}
-
-function placeTile(place, view) {
+function placeTile(place) {
   if (!place) return el("small", "–");
-  let lag = place.lag_s ? duration(place.lag_s) : "nothing open";
-  if (!place.lag_s && !view.is_lag_complete) lag = "no lag seen";
-  if (!place.is_lag_known && !place.lag_s) lag = "? unknown";
-  const level = placeLevel(place, view);
+  const lag = place.lag_s ? duration(place.lag_s) : place.no_lag;
   return el(
-    `div.tile.${level}`,
-    el("b", MARKS[level], place.request_id ? requestLink(place.request_id, lag) : lag),
-    el("small", place.monitors ? count(place.monitors, "monitor") : "no monitor seen"),
+    `div.tile.${place.level}`,
+    el("b", MARKS[place.level], place.request_id ? requestLink(place.request_id, lag) : lag),
+    el("small", place.watchers),
   );
 }
 
@@ -176,23 +150,23 @@ function drawServices(view) {
     const none = "No monitor has subscribed, and no monitored branch is open.";
     return draw("services", el("p", view.is_lag_complete ? none : "Unknown: a shard is down."));
   }
-  const lagsFirst = [...view.places.filter((p) => MARKS[placeLevel(p, view)]), ...view.places];
+  const lagsFirst = [...view.places.filter((p) => MARKS[p.level]), ...view.places];
   const rows = new Map(lagsFirst.map((place) => [place.service, new Map()]));
   for (const place of view.places) rows.get(place.service).set(place.region, place);
   const ofMembers = allMembers(view).map((one) => one.region);
   const used = new Set(lagsFirst.map((p) => p.region));
   const shown = [...used].slice(0, COLUMNS_MAX).sort();
   const regions = [...new Set([...ofMembers.filter((r) => shown.includes(r)), ...shown])];
+  const heading = (region) => named(region || "any region");
   const row = ([service, places]) =>
     el(
       "tr",
       el("th", { scope: "row" }, named(service)),
-      regions.map((region) => el("td", placeTile(places.get(region), view))),
+      regions.map((r) => el("td", el("small.region", heading(r)), placeTile(places.get(r)))),
     );
-  const columns = ["service", ...regions.map((region) => named(region || "any region"))];
   draw(
     "services",
-    table("Services", "matrix", columns, [...rows].map(row)),
+    table("Services", "matrix", ["service", ...regions.map(heading)], [...rows].map(row)),
     el(
       "p.note",
       `Age of the oldest open branch${isSharded(view) ? " in any shard" : ""}.`,
@@ -222,23 +196,29 @@ const placeName = (branch, part) =>
 
 /** Says who will close a branch in a region, and what to do if nobody does. */
 const closer = (part) => el(part.is_alarm ? "span.alarm" : "span", part.closer);
-const advice = (part) =>
-  part.advice ? el("small", part.advice, " ", el("code.command", part.command)) : null;
+const advice = (part) => part.advice && el("small", part.advice, " ", command(part.command));
+// Lines break only between the words of a command, and not after an option.
+const command = (text) =>
+  el("code.command", text.split(/(?<! -[\w-]+)( )/).map((w) => (w === " " ? w : el("span", w))));
 
-function reasons({ first, holders, now_ms: now }) {
-  const lines = holders.flatMap((branch) =>
-    branch.regions.map((part) => [
-      el("code", branch.branch_id), " of ", named(branch.service), " is open ",
+function reasons({ first, holders = [], now_ms: now, has_more_regions: more }, most = 3) {
+  const { held_by: held, missing_branches: missing } = first;
+  const lines = held.slice(0, most).flatMap((id) => {
+    const branch = holders.find((one) => one.branch_id === id);
+    return branch?.regions.map((part) => [
+      el("code", id), " of ", named(branch.service), " is open ",
       part.region && "in ", named(placeName(branch, part)),
       ` for ${duration((now - branch.registered_at_ms) / 1000)} · `,
       closer(part),
       advice(part),
-    ]),
-  );
-  if (first.held_by_more || first.held_by.length > holders.length) lines.push("and more branches");
-  for (const id of first.missing_branches.slice(0, 3)) {
+    ]) ?? [["blocked by ", el("code", id)]];
+  });
+  if (more) lines.push("and more regions");
+  if (first.held_by_more || held.length > most) lines.push("and more branches");
+  for (const id of missing.slice(0, most)) {
     lines.push([el("code", id), " is required, but not registered yet"]);
   }
+  if (missing.length > most) lines.push(`and ${missing.length - most} more required`);
   if (first.awaits_registration) lines.push("the request has not used its service, region or tag");
   if (!lines.length) lines.push("it gives way to other waits once they renew their leases");
   return el("ul", lines.map((line) => el("li", line)));
@@ -246,7 +226,7 @@ function reasons({ first, holders, now_ms: now }) {
 
 function drawWaits(view) {
   if (!view.waits) return locked("waits");
-  const { total, oldest, missing } = view.waits;
+  const { total, oldest, none, note } = view.waits;
   const row = (wait) =>
     el(
       "tr",
@@ -265,12 +245,8 @@ function drawWaits(view) {
     "waits",
     oldest.length
       ? table("Waits", "list", ["blocked for", "request", "waits for", "why"], oldest.map(row))
-      : el("p", `No wait is blocked${missing.length ? " at the nodes that have answered" : ""}.`),
-    el(
-      "p.note",
-      hidden > 0 && el("b", `${count(hidden, "more wait")} not shown. `),
-      missing.length > 0 && `The waits of ${missing.join(", ")} are missing.`,
-    ),
+      : el("p", none),
+    el("p.note", el("b", hidden > 0 && `${count(hidden, "more wait")} not shown. `, note)),
   );
 }
 
@@ -280,12 +256,13 @@ function requestRow(one) {
   const { request_id: id, branches_open: open, age_ms: ms } = one;
   const level = open ? (ms < 1000 * LAG_WARN_S ? "young" : "warn") : "plain";
   const branches = `${open ? `${open} of ` : ""}${count(one.branches, "branch", "branches")}`;
+  const state = [el(`span.tile.${level}`, open ? "open" : "settled"), ` ${branches}`];
   return el(
     "tr",
     { "aria-current": id === chosen().get("request") },
     el("td", requestLink(id)),
     el("td", one.services.map((name, index) => [index > 0 && ", ", named(name)])),
-    el("td", el(`span.tile.${level}`, open ? "open" : "settled"), ` ${branches}`),
+    el("td", one.is_old ? el("span.tile.unknown", "? not updated") : state),
     el("td", `${duration(ms / 1000)} ago`, isSharded(last) && ` · shard ${one.shard}`),
   );
 }
@@ -302,20 +279,32 @@ function whyEmpty(page, { service, state, page_token: token }) {
   return "The cluster has no request. Most web requests are protected without it.";
 }
 
+let listed = {};
+
 async function drawRequests(view) {
   if (!view.waits) return locked("requests");
   const { hash } = location;
   const { service = "", state = "", page: token = "" } = Object.fromEntries(chosen());
   const query = { service, state, page_token: token };
-  const { status, body: page } = await ask(`requests?${new URLSearchParams(query)}`);
+  const path = `requests?${new URLSearchParams(query)}`;
+  const old = listed.path === path && listed;
+  const { status, body: page } = isPaused && old ? old.answer : await ask(path);
   if (hash !== location.hash) return;
+  // New requests would push away the link that somebody is about to follow. So the rows stay.
+  const ids = (rows) => rows.map((one) => one.request_id).join(" ");
+  let rows = page.requests ?? [];
+  const isHeld = old && status === 200 && isAiming() && ids(rows) !== ids(old.rows);
+  const again = (one) => rows.find((r) => r.request_id === one.request_id);
+  if (isHeld) rows = old.rows.map((one) => again(one) ?? { ...one, is_old: true });
+  listed = { path, rows, answer: { status, body: page } };
+  draw("held", isHeld && "▲ The list is held while you point at it.");
   const newest = link("Newest", { page: "" });
   if (status !== 200) return unsure("requests", page.message, token && [" ", newest]);
   const names = ["request", "services", "state", "registered"];
   draw(
     "requests",
-    page.requests.length
-      ? table("Requests", "list.requests", names, page.requests.map(requestRow))
+    rows.length
+      ? table("Requests", "list.requests", names, rows.map(requestRow))
       : el("p", whyEmpty(page, query)),
     Object.entries(page.problems).map(([shard, why]) =>
       el("p.note", el("b", `Requests of the shard ${shard} may be missing`), ` (${why}).`),
@@ -326,11 +315,10 @@ async function drawRequests(view) {
       page.next_page_token && link("Older", { page: page.next_page_token }),
     ),
   );
-  const services = [...view.places.map((p) => p.service), ...page.requests.map((r) => r.services)];
+  const services = [...view.places.map((p) => p.service), ...rows.map((r) => r.services)];
   draw("known", [...new Set(services.flat())].sort().map((value) => el("option", { value })));
 }
 
-/** New requests would push away the link that somebody is about to follow. */
 const isAiming = () => $("requests").querySelector("td a:focus-visible") ||
   (matchMedia("(hover: hover)").matches && $("requests").querySelector("td a:hover"));
 
@@ -339,6 +327,12 @@ function showFilter() {
 }
 
 // One request
+
+const ENDINGS = {
+  withdrawn: ["withdrawn", "By its writer or by hand. No monitor has confirmed the write."],
+  by_hand: ["closed by hand", "No monitor has confirmed the write."],
+  unconfirmed: ["ended", "Perhaps by hand, and not by a monitor."],
+};
 
 function drawTimeline(request, view) {
   const { branches, request_id: id, answered_at_ms: now } = request;
@@ -349,15 +343,18 @@ function drawTimeline(request, view) {
   const lane = (branch, part) => {
     const isOpen = part.status === "open";
     const ms = Math.max(0, endOf(part) - branch.registered_at_ms);
-    const bar = el(isOpen ? "i.open" : "i");
+    const [verb, meaning] = ENDINGS[part.ending] ?? ["closed"];
+    // Only the close of a monitor shows that the data has arrived.
+    const bar = el(`i.${isOpen ? "open" : branch.monitored && !meaning ? "seen" : "unseen"}`);
     bar.style.marginLeft = `${(100 * (branch.registered_at_ms - start)) / span}%`;
     bar.style.width = `${(100 * ms) / span}%`;
-    const text = `${isOpen ? "open for" : "closed after"} ${duration(ms / 1000)}`;
+    const text = `${isOpen ? "open for" : `${verb} after`} ${duration(ms / 1000)}`;
     return el(
       "div.lane",
       named(placeName(branch, part)),
       el("div.track", bar),
-      el(isOpen ? "b" : "span", text),
+      el(isOpen || meaning ? "b" : "span", text),
+      meaning && el("small.why", meaning),
       isOpen && el("div.why", closer(part), advice(part)),
     );
   };
@@ -387,12 +384,7 @@ function drawTimeline(request, view) {
         el("b", `wait at ${one.node}`),
         one.blocked_for_s !== null && el("small", `blocked for ${duration(one.blocked_for_s)}`),
       ),
-      el(
-        "div",
-        scopeText(one.scope),
-        one.held_by.length > 0 && el("small", `blocked by ${one.held_by.join(", ")}`),
-        one.missing_branches.map((id) => el("small", `${id} is required, but not registered yet`)),
-      ),
+      el("div", scopeText(one.scope), el("small", reasons({ first: one }, 10))),
     );
   const ticks = [0, 0.5, 1].map((part) => el("span", part ? duration((part * span) / 1000) : "0"));
   const began = new Date(request.registered_at_ms);
@@ -406,12 +398,13 @@ function drawTimeline(request, view) {
       request.waiters.length > 0 && ` · ${count(request.waiters.length, "blocked wait")}`,
       isSharded(view) && ` · shard ${request.shard}`,
     ),
+    request.caveat && el("p.tile.bad", request.caveat),
     branches.length > 0 &&
       el("div.axis", el("div"), el("div.lane", el("div"), el("div.ticks", ticks))),
     el("ul", branches.map(row), request.waiters.map(waiter)),
     el(
       "p.note",
-      request.silent.length > 0 && `The waits of ${request.silent.join(", ")} are missing. `,
+      el("b", request.waits_note, " "),
       "To share this request, copy the address of the page. ",
       branches[0]?.position > 0 && [requestLink(id, "First branches"), " "],
       request.next_position !== null && requestLink(id, "Next branches", request.next_position),
@@ -433,51 +426,19 @@ async function drawRequest(view) {
 
 // The whole page
 
+let banner = { level: "unknown", texts: [] };
+
 function drawSummary(level, ...texts) {
-  draw("summary", el(`p.notice.${level}`, texts.join(" · ")));
+  draw("summary", el(`p.notice.${level}`, texts.flat().join(" · ")));
   document.title = `${MARKS[level] ?? ""}${last ? `${last.name} · ` : ""}Rendezvous`;
 }
 
-/** Names what needs attention. It has no times, or a screen reader would repeat it each second. */
-function summarise(view) {
-  const members = (health) => allMembers(view).filter((member) => member.health === health);
-  // Many members often have the same trouble, such as certificates that end on the same day.
-  const troubles = (found, many) => (found.length > 2 ? [`${found.length} ${many}`] : found);
-  const places = (level) => view.places.filter((place) => placeLevel(place, view) === level);
-  const lagging = (level) => {
-    const found = places(level);
-    if (found.length > 2) return [`visibility lags in ${found.length} places`];
-    return found.map((p) => `\u2068${p.service}\u2069 lags in ${p.region || "some region"}`);
-  };
-  const bad = view.problems;
-  const warn = [
-    ...members("up").filter((one) => one.lag > ENTRIES_WARN).map((one) => `${one.name} is behind`),
-    ...troubles(
-      allMembers(view)
-        .flatMap((one) => one.warnings.map((text) => `${one.name}: ${text}`))
-        .concat(view.warnings),
-      "warnings: see Members",
-    ),
-    ...lagging("warn"),
-  ];
-  if (view.waits?.oldest[0]?.first.blocked_for_s >= LAG_WARN_S) {
-    warn.push(`waits are blocked for more than ${LAG_WARN_S} s`);
-  }
-  if (bad.length || warn.length) return drawSummary(bad.length ? "bad" : "warn", ...bad, ...warn);
-  const unknown = [
-    members("unknown").length && `the state of ${count(members("unknown").length, "member")}`,
-    (places("unknown").length || view.has_more_places) && "monitors or lag of some services",
-    !view.waits && "blocked waits",
-    view.waits?.missing.length && `blocked waits at ${view.waits.missing.join(", ")}`,
-  ].filter(Boolean);
-  const fine = `${view.name} sees no problem`;
-  if (unknown.length) drawSummary("unknown", fine, `unknown here: ${unknown.join("; ")}`);
-  else drawSummary("ok", `✓ ${fine}`);
-}
-
-function drawStale(level, why) {
+/** Marks the page as old. A known problem stays in the banner, but good news does not. */
+function drawStale(...why) {
   document.body.classList.add("stale");
-  drawSummary(level, why, ...(last ? [`what you see is from ${clock(last.at)}`] : []));
+  const [level, texts] = MARKS[banner.level] ? [banner.level, banner.texts] : ["unknown", []];
+  const since = last ? `what you see is from ${clock(last.at)}` : [];
+  drawSummary(level, isPaused ? "Paused" : why, texts, since);
 }
 
 /** Returns status and JSON of an answer. Throws if the node itself has not answered. */
@@ -512,21 +473,38 @@ async function refresh() {
   drawMembers(view);
   drawServices(view);
   drawWaits(view);
-  summarise(view);
+  banner = view.banner;
+  drawSummary(banner.level, banner.texts);
   document.body.classList.remove("stale");
-  await Promise.all([showRequest(), isAiming() || showRequests()]);
+  await showBoth();
 }
 
-const failure = (id) => (error) => unsure(id, `No answer about the ${id}: ${error.message}`);
-const showRequest = () => drawRequest(last).catch(failure("request"));
-const showRequests = () => drawRequests(last).catch(failure("requests"));
+let mustReveal = chosen().has("request");
+
+function reveal() {
+  mustReveal = false;
+  $("request").parentNode.scrollIntoView();
+}
+
+/** Scrolls to a new request only when the list above it has its height. */
+async function showBoth() {
+  const { hash } = location;
+  const failure = (id) => (error) => unsure(id, `No answer about the ${id}: ${error.message}`);
+  await Promise.all([
+    drawRequest(last).catch(failure("request")),
+    drawRequests(last).catch(failure("requests")),
+  ]);
+  if (mustReveal && hash === location.hash) reveal();
+}
 
 async function poll() {
   if (!isPaused && !document.hidden) {
     try {
       await refresh();
     } catch (error) {
-      drawStale("bad", `${last?.name ?? "The node"} does not answer (${error.message})`);
+      const text = `${last?.name ?? "The node"} does not answer (${error.message})`;
+      banner = { level: "bad", texts: [text] };
+      drawStale();
     }
   }
   if (sources.length) setTimeout(poll, POLL_MS);
@@ -535,29 +513,41 @@ async function poll() {
 $("pause").addEventListener("click", () => {
   isPaused = !isPaused;
   draw("pause", isPaused ? "Resume" : "Pause");
-  if (isPaused) drawSummary("unknown", `Paused at ${clock(last?.at ?? new Date())}`);
+  if (sources.length) drawStale("Updating");
 });
 $("find").addEventListener("submit", (event) => {
   event.preventDefault();
   location.hash = changed({ request: $("request-id").value.trim(), from: 0 });
+  reveal();
 });
 for (const type of ["submit", "change"]) {
   $("filter").addEventListener(type, (event) => {
     event.preventDefault();
-    location.hash = changed({ service: $("service").value, state: $("state").value, page: "" });
+    const choices = { service: $("service").value, state: $("state").value, page: "" };
+    const apply = () => (location.hash = changed(choices));
+    // A press on a link also ends the typing. The link must stay as it is until the click.
+    if (type === "submit" || !document.querySelector("a:active, button:active")) apply();
+    else addEventListener("mouseup", () => setTimeout(apply), { once: true });
   });
 }
-addEventListener("hashchange", ({ oldURL }) => {
-  const before = new URLSearchParams(new URL(oldURL).hash.slice(1));
-  const differs = (name) => before.get(name) !== chosen().get(name);
+addEventListener("click", ({ target }) => {
+  if (target.closest("a")?.hash === location.hash) reveal();
+});
+addEventListener("hashchange", ({ oldURL, newURL }) => {
+  const [before, now] = [oldURL, newURL].map((u) => new URLSearchParams(new URL(u).hash.slice(1)));
+  const differs = (name) => before.get(name) !== now.get(name);
   if (differs("request")) $("request-title").focus();
-  if (differs("from")) $("request-title").scrollIntoView({ block: "nearest" });
+  mustReveal ||= now.has("request") && (differs("request") || differs("from"));
   if (differs("page")) $("requests").querySelector(".scroll")?.scrollTo(0, 0);
   showFilter();
-  if (last) for (const show of [drawServices, drawWaits, showRequests, showRequest]) show(last);
+  if (last) for (const show of [drawServices, drawWaits, showBoth]) show(last);
 });
 document.addEventListener("visibilitychange", () => {
-  if (document.hidden && !isPaused && sources.length) drawStale("unknown", "Updating");
+  if (document.hidden && sources.length) drawStale("Updating");
 });
+// The sticky banner must not cover the focus, or what the page scrolls to.
+new ResizeObserver(() => {
+  document.documentElement.style.setProperty("--banner", `${$("summary").offsetHeight}px`);
+}).observe($("summary"));
 showFilter();
 poll();
