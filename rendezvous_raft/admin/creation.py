@@ -141,7 +141,7 @@ def create(directory: Path, layout: Layout) -> Creation:
     authority = _open_authority(directory, layout, is_new=not stored.members)
     revoked = _issue(authority, [plan.certificate for plan in plans])
     wheel = installed_wheel()
-    written = tuple(_write_directory(directory, plan, authority, wheel) for plan in plans)
+    written = tuple(_write_directory(directory, layout, plan, authority, wheel) for plan in plans)
     text = to_toml(layout.model_dump(mode="json", exclude_defaults=True))
     _write(directory / LAYOUT_FILE, (_LAYOUT_HEAD + text).encode())
     warnings = [
@@ -395,7 +395,7 @@ def _issue(authority: Authority, specs: Sequence[CertificateSpec]) -> list[str]:
 
 
 def _write_directory(
-    root: Path, plan: _Plan, authority: Authority, wheel: tuple[str, bytes]
+    root: Path, layout: Layout, plan: _Plan, authority: Authority, wheel: tuple[str, bytes]
 ) -> Written:
     name = plan.certificate.name
     copied = ["ca.pem", f"{name}-key.pem", f"{name}.pem", *["ca.crl"] * (plan.kind == "member")]
@@ -410,6 +410,9 @@ def _write_directory(
         values |= machines.PYTHON_CHOICE
         parts = [machines.packaged(part) for part in ("install.sh", "install_service.sh")]
         files["install.sh"] = machines.shell_script(parts, values).encode()
+        values = {"unit": plan.unit, "identity": name, "cluster": layout.cluster_id}
+        removal = machines.shell_script([machines.packaged("uninstall.sh")], values)
+        files["uninstall.sh"] = removal.encode()
         files[f"{plan.unit}.service"] = machines.packaged(f"{plan.unit}.service").encode()
     directory = root / name
     is_new = not directory.exists()

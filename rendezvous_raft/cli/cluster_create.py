@@ -92,8 +92,8 @@ def create(
     """Write the files of a cluster with TLS and roles, for each machine.
 
     Each member and monitor gets a directory in DIRECTORY with its certificates, its settings, a
-    systemd unit, this package, and install.sh. Each client gets one with its certificate. The
-    command connects to nothing, and prints the commands that follow.
+    systemd unit, this package, install.sh and uninstall.sh. Each client gets one with its
+    certificate. The command connects to nothing, and prints the commands that follow.
 
     Run it again to add machines, to renew certificates that end within 90 days, or to upgrade.
     """

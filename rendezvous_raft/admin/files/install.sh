@@ -38,6 +38,6 @@ owner() {
 if [ "$unit" = rendezvous ] && [ -e "$installed" ] &&
   [ "$(owner "$installed")" != "$(owner "$work/settings.toml")" ]; then
   echo "error: this machine has another node ($(owner "$installed")), and nothing was changed." \
-    "Choose another machine, or remove that node with $installed and its data." >&2
+    "Choose another machine, or remove that node and its data with its uninstall.sh --purge." >&2
   exit 1
 fi
