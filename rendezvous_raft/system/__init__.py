@@ -7,13 +7,21 @@ every start of the SDK.
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from collections.abc import Hashable
 from functools import cache
+from importlib import import_module
 from typing import Any, Protocol
 
 from rendezvous_raft.system.manual import locate_in_record
 from rendezvous_raft.system.once import is_first
+
+COUNTS_VARIABLE = "_RENDEZVOUS_COUNTS"
+"""Tells the processes of `rendezvous run --metrics` the directory of `shared_counts.py`."""
+COUNTS_DIRECTORY = os.environ.get(COUNTS_VARIABLE, "")
+"""That directory. If there is one, all metrics go there, and none into the application's registry,
+so that a Prometheus which scrapes both counts nothing twice."""
 
 
 class Logger(logging.LoggerAdapter[logging.Logger]):
@@ -55,7 +63,7 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
 
 
 class Counter(Hashable, Protocol):
-    """A counter of `prometheus_client`."""
+    """A counter of `prometheus_client`, or of `shared_counts.py`."""
 
     def labels(self, value: str, /) -> Counter:
         """Returns the series with this label."""
@@ -65,15 +73,33 @@ class Counter(Hashable, Protocol):
         """Adds to the count."""
 
 
-def optional_counter(name: str, description: str, label: str) -> Counter | None:
-    """Returns a counter in the default registry, and the same one in every call.
+def has_metrics() -> bool:
+    """Returns whether anybody can export what this process counts."""
+    return bool(COUNTS_DIRECTORY) or hasattr(sys.modules.get("prometheus_client"), "Counter")
 
-    The SDK does not require `prometheus_client`. So this returns None while the application has not
-    imported that library, and also if the name is taken.
+
+def optional_counter(name: str, description: str, label: str) -> Counter | None:
+    """Returns a counter, and the same one in every call.
+
+    Without `rendezvous run --metrics`, the counter is in the default registry of
+    `prometheus_client`, which the SDK does not require. This then returns None while the
+    application has not imported that library, and also if the name is taken.
     """
-    if not hasattr(sys.modules.get("prometheus_client"), "Counter"):
-        return None
-    return _create_counter(name, description, label)
+    return _create_counter(name, description, label) if has_metrics() else None
+
+
+def create_metric(
+    kind: str, name: str, description: str, labels: tuple[str, ...], **options: Any
+) -> Any:
+    """Returns a new metric. `kind` and `options` are those of a class of `prometheus_client`.
+
+    Raises:
+        ValueError: The application has a metric of this name.
+    """
+    if not COUNTS_DIRECTORY:
+        return getattr(sys.modules["prometheus_client"], kind)(name, description, labels, **options)
+    shared_counts = import_module("rendezvous_raft.system.shared_counts")
+    return shared_counts.Series(kind.lower(), name, description, labels, **options)
 
 
 class EventCounts:
@@ -93,7 +119,7 @@ class EventCounts:
 @cache
 def _create_counter(name: str, description: str, label: str) -> Counter | None:
     try:
-        counter: Counter = sys.modules["prometheus_client"].Counter(name, description, [label])
-    except ValueError:
+        counter: Counter = create_metric("Counter", name, description, (label,))
+    except (ImportError, ValueError):  # A destructor at the exit cannot import.
         return None
     return counter

@@ -1,18 +1,17 @@
 """Counts what Rendezvous does to an application's reads, for the dashboard in docs/dashboard.md.
 
-`tracing.py` loads this module at the first count, and only if the application has imported
-`prometheus_client`. The counts come from the same blocks as the spans, so both use the same words.
+`tracing.py` loads this module at the first count, and only if the process `has_metrics`. The counts
+come from the same blocks as the spans, so both use the same words.
 
-No metric here is a gauge. In the multiprocess mode of `prometheus_client`, a gauge of a killed
-worker stays forever, whereas counts add up rightly in every mode.
+No metric here is a gauge. Where workers share their metrics, a gauge of a killed worker would stay
+forever, whereas counts add up rightly.
 """
 
 from __future__ import annotations
 
-import sys
 from typing import Any, NamedTuple
 
-from rendezvous_raft.system import Logger, once, process
+from rendezvous_raft.system import Logger, create_metric, once, process
 
 NAMES_MAX = 100
 """The services, and also the servers, that get their own label. The others share `other`."""
@@ -86,11 +85,10 @@ def count_primary_call(service: str, kind: str) -> None:
 
 
 def create(family: Family) -> Any:
-    """Returns a metric in the default registry. Raises `ValueError` if its name is taken."""
+    """Returns the metric of a family. Raises `ValueError` if its name is taken."""
     if family.name not in _metrics:
-        options = {"buckets": _BUCKETS_S} if family is _DELAYS else {}
-        kind = getattr(sys.modules["prometheus_client"], family.kind)
-        _metrics[family.name] = kind(family.name, family.description, family.labels, **options)
+        options: dict[str, Any] = {"buckets": _BUCKETS_S} if family is _DELAYS else {}
+        _metrics[family.name] = create_metric(*family, **options)
     return _metrics[family.name]
 
 

@@ -7,7 +7,7 @@ Most reads need no span, and that is known only afterwards. So a `Delay` collect
 its block, and creates the span at the end, with the block's start time. Blocks within that block
 make no span, so a read that asks a node three times still has only one.
 
-If the application has imported `prometheus_client`, the same blocks feed `read_metrics.py`.
+If the process exports metrics, the same blocks feed `read_metrics.py`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from enum import StrEnum
 from functools import cache
 from typing import Any, Self
 
-from rendezvous_raft.system import clock
+from rendezvous_raft.system import clock, has_metrics
 
 WAIT, READ, HOLD, WORK, REGISTER = (
     f"rendezvous.{one}" for one in ("wait", "read", "hold", "work", "register")
@@ -171,7 +171,7 @@ class _TracedDelay(Delay):
             return
         self._attributes["rendezvous.outcome"] = self._outcome.value
         self._describe_server(*self._server)
-        if _METRICS in sys.modules and self._name != WAIT:
+        if has_metrics() and self._name != WAIT:
             self._count(self._outcome)
         if _API in sys.modules:
             with suppress(Exception):  # tidy: allow swallowing: a processor must not fail a read
@@ -204,7 +204,6 @@ class _TracedDelay(Delay):
 
 
 _API = "opentelemetry.trace"
-_METRICS = "prometheus_client"
 _FALLBACK_FAILED = "rendezvous.fallback_failed"
 _UNTRACED = Delay()
 _current: ContextVar[_TracedDelay | None] = ContextVar("rendezvous_delay", default=None)
@@ -213,7 +212,7 @@ _current: ContextVar[_TracedDelay | None] = ContextVar("rendezvous_delay", defau
 def delay(name: str) -> Delay:
     """Returns the context manager for a block that may get a span of this name."""
     # The nodes count the SDK's waits, which are too frequent to count twice.
-    is_wanted = _API in sys.modules or (name != WAIT and _METRICS in sys.modules)
+    is_wanted = _API in sys.modules or (name != WAIT and has_metrics())
     return _TracedDelay(name) if is_wanted and not current().is_traced else _UNTRACED
 
 
@@ -246,13 +245,13 @@ def note_unproven(reason: str, *, sees_own_writes: bool = False) -> None:
 
 def count_fresh_read(service: str) -> None:
     """Counts a read that has found its writes at once. It gets no span."""
-    if _METRICS in sys.modules:
+    if has_metrics():
         _metrics().count_read(service, "fresh", "")
 
 
 def count_primary_call(service: str, kind: str) -> None:
     """Counts a `marker`, a `checkpoint` or a `question` that Rendezvous sends to a primary."""
-    if _METRICS in sys.modules:
+    if has_metrics():
         _metrics().count_primary_call(service, kind)
 
 
