@@ -13,6 +13,7 @@ import sys
 from importlib import import_module
 from itertools import pairwise
 
+from rendezvous_raft.protocol import off_switch
 from rendezvous_raft.settings.inputs import find_keyword, read_text
 
 EXTRAS = {
@@ -65,6 +66,8 @@ OPTIONS_WITH_VALUES = {"-o", "--output", "--endpoints", "--tls-ca", "--tls-cert"
 def main() -> None:
     """Runs the command line."""
     command, arguments = _split(sys.argv[1:])
+    if command != "run":
+        off_switch.ignore_variable()
     try:
         if command in WITHOUT_CLICK:
             sys.exit(_execute(command, arguments))

@@ -21,6 +21,7 @@ from rendezvous_raft.errors import RendezvousError, RequestExpired, RequestNotFo
 from rendezvous_raft.propagation import lambda_events
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.protocol.policies import Fresh, OnMissing, OnTimeout
 from rendezvous_raft.system import tracing
 from rendezvous_raft.tracking.reads.waits import WaitBeforeRead, accepting_absence
@@ -105,7 +106,9 @@ def rendezvous_handler(
     """
     events = _Events(
         client=Client.from_env() if client is None else client,
-        gate=WaitBeforeRead(wait_for, on_timeout, on_missing) if wait_for else None,
+        gate=WaitBeforeRead(wait_for, on_timeout, on_missing)
+        if wait_for and not is_disabled()
+        else None,
         start_request=start_request,
         reserve_s=reserve,
         report_failures=report_failures,
@@ -317,6 +320,6 @@ class _Events:
             call.session.note_loss()
         # Only a call of a user is expected to have no context. A wait counts for itself.
         is_unnoticed = not faults and (is_message if self.start_request else self.gate is None)
-        if is_exempt or is_unnoticed:
+        if (is_exempt or is_unnoticed) and not is_disabled():
             evidence.count(evidence.Reason.NO_CONTEXT)
         return call, not is_exempt

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import difflib
 import gc
+import importlib
 import inspect
 import os
 import random
@@ -25,6 +26,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from support.redis_users import as_user, user_options
+
+from rendezvous_raft.protocol import off_switch
 
 # Nothing that depends on the speed of the machine: no deadline, no complaint about slowness.
 _UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
@@ -207,6 +210,16 @@ class RedisServer:
     def admin_url(self) -> str:
         """The URL with which a test prepares or breaks the server."""
         return f"redis://127.0.0.1:{self.port}/0"
+
+
+@pytest.fixture
+def turned_off() -> Iterator[None]:
+    """Sets `RENDEZVOUS_DISABLED`, and makes this process read that variable anew."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(off_switch.VARIABLE, "true")
+        importlib.reload(off_switch)
+        yield
+    importlib.reload(off_switch)
 
 
 @pytest.fixture(scope="session")

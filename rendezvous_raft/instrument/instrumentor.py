@@ -32,6 +32,7 @@ from rendezvous_raft.instrument.request.cluster_client import is_standalone, use
 from rendezvous_raft.instrument.request.incoming import use_shards_of
 from rendezvous_raft.instrument.rule import Rule, check_mode
 from rendezvous_raft.instrument.warnings.unmatched_patterns import UnmatchedPatterns
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.system import once
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking.blocks import is_tracked, suppress
@@ -85,8 +86,9 @@ class Instrumentor(Patcher):
         super().__init__(rules)
         if standalone is None:
             standalone = not (client or async_client) and is_standalone()
-        for rule in self.rules:
+        for rule in () if is_disabled() else self.rules:
             self.check_rule(rule, standalone=standalone)
+        standalone = standalone or is_disabled()
         if not standalone:
             from rendezvous_raft.client import AsyncClient, Client  # noqa: PLC0415 - loads gRPC
 

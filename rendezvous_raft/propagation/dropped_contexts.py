@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import cache
 
 from rendezvous_raft.context import DropHook
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.system import Counter, Logger, optional_counter
 
 _log = Logger(__name__)
@@ -33,7 +34,8 @@ def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook:
         carrier: What carried the context: `http`, `grpc`, `message` or `cookie`.
         on_dropped: The hook of the application.
     """
-    _series(dropped_contexts(), carrier)  # Prometheus sees a first increase only if it exists.
+    if not is_disabled():
+        _series(dropped_contexts(), carrier)  # Prometheus sees a first increase only if it exists.
 
     def drop(reason: str) -> None:
         report_drop(carrier, reason)

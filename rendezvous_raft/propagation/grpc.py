@@ -51,6 +51,7 @@ from rendezvous_raft.propagation.calls import (
 from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
 from rendezvous_raft.propagation.signatures import signed
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.system import process
 
 ResultT = TypeVar("ResultT")
@@ -94,8 +95,8 @@ class _Server:
         self, handler: MethodHandler | None, details: grpc.HandlerCallDetails
     ) -> MethodHandler | None:
         """Returns a handler that does the same within the request of the call."""
-        if handler is None:
-            return None
+        if handler is None or (is_disabled() and self._start_request is None):
+            return handler
         name, new_handler = _HANDLERS[handler.request_streaming, handler.response_streaming]
         function = getattr(handler, name)
         if getattr(function, "experimental_non_blocking", False):

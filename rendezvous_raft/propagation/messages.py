@@ -35,6 +35,7 @@ from rendezvous_raft.context.value import header_pairs
 from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument
 from rendezvous_raft.propagation.calls import context_with_space, note_message, wait_until
 from rendezvous_raft.propagation.dropped_contexts import counting_drops
+from rendezvous_raft.protocol.off_switch import is_disabled
 
 ATTRIBUTES_MAX = 10
 """Attributes of a message in SQS. SNS passes no more than these on to a queue."""
@@ -61,7 +62,7 @@ def context_fields(*, compat: bool = False, timeout: float = 10.0) -> dict[str, 
     """
     session = current_session()
     fields = {}
-    if compat and session is not None:
+    if compat and session is not None and not is_disabled():
         if not session.zone:
             raise InvalidArgument.for_field(
                 "zone",

@@ -32,6 +32,7 @@ from rendezvous_raft.protocol.markers import (
     dynamodb_index,
     encode_dynamodb_item,
 )
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.shims.boto import is_rejected
 from rendezvous_raft.shims.branch_list import (
     ATTEMPTS_MAX,
@@ -109,6 +110,9 @@ class DynamoDbShim:
                 stays open.
             RendezvousError: See `WriteTracker.track`.
         """
+        if is_disabled():
+            self._client.put_item(TableName=self._table.name, Item=dict(item), **options)
+            return ""
 
         def put(branches: list[str], options: Options) -> None:
             marked = mark(item, branches, self._tracker.layout)
@@ -135,6 +139,10 @@ class DynamoDbShim:
         Raises:
             See `write`.
         """
+        if is_disabled():
+            options = modernize(options) | ({"UpdateExpression": expression} if expression else {})
+            self._client.update_item(TableName=self._table.name, Key=dict(key), **options)
+            return ""
 
         def update(branches: list[str], options: Options) -> None:
             marked = mark_update(expression, branches, options, self._tracker.layout)

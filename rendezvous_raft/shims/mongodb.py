@@ -55,6 +55,7 @@ from rendezvous_raft.protocol.markers import (
     MONGODB_INDEX,
     ListedBranch,
 )
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.shims.branch_list import (
     MakeRoom,
     MarkerOverflow,
@@ -185,12 +186,18 @@ class MongoDbShim:
                 readers wait for these.
             PyMongoError, RendezvousError: See `update`.
         """
+        if is_disabled():
+            self._collection.insert_many(documents, **options)
+            return ""
         inserts = Inserts(list(documents), options)
         with self._tracker.track(inserts.is_rejected) as tracked_id, suppress():
             run(inserts, self._collection, new_entry(tracked_id), self._make_room)
             return tracked_id
 
     def _run(self, update: Update) -> str:
+        if is_disabled():
+            run_now(update.run_unmarked(self._collection))
+            return ""
         with (
             self._tracker.track(is_rejected, branch_id=update.branch_id) as tracked_id,
             explain(tracked_id, is_rejected),
@@ -233,6 +240,9 @@ class AsyncMongoDbShim:
 
     async def insert_many(self, documents: Iterable[MutableDocument], **options: Any) -> str:
         """See `MongoDbShim.insert_many`."""
+        if is_disabled():
+            await self._collection.insert_many(documents, **options)
+            return ""
         inserts = Inserts(list(documents), options)
         async with self._tracker.track(inserts.is_rejected) as tracked_id:
             with suppress():
@@ -240,6 +250,9 @@ class AsyncMongoDbShim:
             return tracked_id
 
     async def _run(self, update: Update) -> str:
+        if is_disabled():
+            await update.run_unmarked(self._collection)
+            return ""
         async with self._tracker.track(is_rejected, branch_id=update.branch_id) as tracked_id:
             with explain(tracked_id, is_rejected), suppress():
                 await run_async(update, self._collection, new_entry(tracked_id), self._make_room)
@@ -331,6 +344,13 @@ class Update:
         if not self._has_written(answer):
             raise NoMatch(self.filter, answer)
         return answer
+
+    async def run_unmarked(self, collection: Any) -> None:
+        """Makes the update while Rendezvous is off."""
+        change = self.change or {"$unset": {f"{MONGODB_BRANCHES}_none": ""}}  # pymongo needs one
+        answer = await resolved(_update(self.filter, self.options, collection, change=change))
+        if not self._has_written(answer):
+            raise NoMatch(self.filter, answer)
 
     @property
     def _names_one_document(self) -> bool:

@@ -43,6 +43,7 @@ from rendezvous_raft.protocol.markers import (
     marker_key,
     stream_key,
 )
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.shims.branch_list import advise
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker, confirm, confirm_async
 from rendezvous_raft.system import clock
@@ -142,7 +143,7 @@ class _Writer:
             return pipeline
 
         is_long = isinstance(value, (bytes, str, memoryview)) and len(value) > _SCRIPT_VALUE_MAX
-        if is_long or clock.monotonic() < self._script_from_s:
+        if is_long or is_disabled() or clock.monotonic() < self._script_from_s:
             return (await self.execute(transaction(), branch_id))[0]
         arguments = key, value
         if options:
@@ -154,6 +155,8 @@ class _Writer:
     async def execute(self, transaction: Any, branch_id: str | None) -> tuple[str, list[Any]]:
         """See `RedisShim.execute`."""
         check_transaction(transaction)
+        if is_disabled():
+            return "", await resolved(transaction.execute())
         count = len(transaction)
         tracked_id, results = await self._track(lambda: transaction, branch_id)
         return tracked_id, results[:count]

@@ -42,6 +42,7 @@ from rendezvous_raft.protocol.markers import (
     ListedBranch,
     s3_marker_key,
 )
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.shims.boto import is_rejected
 from rendezvous_raft.shims.branch_list import (
     ATTEMPTS_MAX,
@@ -202,6 +203,12 @@ class S3Shim:
     ) -> str:
         if "SSECustomerKey" in options:
             raise ValueError(f"nothing was written: SSE-C is not supported. {INSTEAD_OF_SSE_C}")
+        if is_disabled():
+            # An upload takes its conditions only through `_Attempt`.
+            conditions = {one: options[one] for one in ("IfMatch", "IfNoneMatch") if one in options}
+            others = {name: value for name, value in options.items() if name not in conditions}
+            send(_Attempt(self._store, conditions), self._bucket, key, body, others)
+            return ""
         put = MarkedPut(
             self._store,
             self._bucket,

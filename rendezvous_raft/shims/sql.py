@@ -27,6 +27,7 @@ from typing import Any
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.protocol.markers import COMPAT_OVERWRITE_WARNING, MARKER_TABLE, Layout
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.shims.sql_drivers import (
     MISSING_TABLE,
     MISSING_TABLES,
@@ -124,7 +125,7 @@ class SqlShim:
         with transaction.reserve(), ExitStack() as branches:
             track = partial(self._tracker.track, transaction.is_rejected)
             tracked_id = ""
-            if entered_session() is not None:
+            if entered_session() is not None and not is_disabled():
                 tracked_id = branches.enter_context(track(branch_id=branch_id))
                 branches.enter_context(transaction.explain(tracked_id))
             owner = transaction.begin()
@@ -168,7 +169,7 @@ class AsyncSqlShim:
             async with AsyncExitStack() as branches:
                 track = partial(self._tracker.track, transaction.is_rejected)
                 tracked_id = ""
-                if entered_session() is not None:
+                if entered_session() is not None and not is_disabled():
                     tracked_id = await branches.enter_async_context(track(branch_id=branch_id))
                     branches.enter_context(transaction.explain(tracked_id))
                 owner = await transaction.begin()

@@ -18,6 +18,7 @@ from typing import Any
 from django.db import transaction
 
 from rendezvous_raft.context import entered_session
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.shims.tracking import WriteTracker
 from rendezvous_raft.system import Logger
 
@@ -34,7 +35,7 @@ def tagged_atomic(
     tracker: WriteTracker, sql_transaction: Any, connection: Any, branch_id: str | None
 ) -> Generator[str]:
     """See `SqlShim.tagged`. `sql_transaction` is the `SqlTransaction` of the connection."""
-    if entered_session() is None:
+    if entered_session() is None or is_disabled():
         with transaction.atomic(using=connection.alias):
             yield ""
         return

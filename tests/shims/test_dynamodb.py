@@ -125,6 +125,17 @@ async def find_registered(
     return {one.branch_id: one.branch_id in result.visible for one in pending}
 
 
+@pytest.mark.usefixtures("turned_off")
+async def test_a_shim_that_is_turned_off_writes_only_the_item(
+    servers: LocatingStore, posts: DynamoDbShim
+) -> None:
+    key, values = {"id": "off"}, {":one": 1}
+    await asyncio.to_thread(posts.write, key, ConditionExpression=Attr("id").not_exists())
+    await asyncio.to_thread(posts.update, key, "ADD likes :one", ExpressionAttributeValues=values)
+    found = await asyncio.to_thread(servers.table("eu").get_item, Key=key)
+    assert found["Item"] == {"id": "off", "likes": 1}
+
+
 async def test_a_shim_writes_the_item_with_its_marker(
     servers: LocatingStore, posts: DynamoDbShim, rendezvous_server: TestServer
 ) -> None:

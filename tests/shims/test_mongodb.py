@@ -94,6 +94,24 @@ async def test_a_shim_writes_the_document_with_its_marker(
         assert {*branches, upserted} <= set(listed)
 
 
+@pytest.mark.usefixtures("turned_off")
+async def test_a_shim_that_is_turned_off_writes_only_the_document(
+    servers: MongoDbStore, collection: Any, rendezvous_server: TestServer
+) -> None:
+    posts = AsyncMongoDbShim(rendezvous_server.async_client("eu"), collection, "posts")
+    await posts.write({"_id": "off 1", "likes": 1})
+    await posts.update({"_id": "off 1"}, {})
+    await posts.insert_many([{"_id": "off 2"}])
+    with pytest.raises(NoMatch):
+        await posts.update({"_id": "off 0"}, {"$inc": {"likes": 1}})
+    with MongoClient[Any](servers.uri("eu"), directConnection=True) as store:
+        blocking = MongoDbShim(rendezvous_server.client("eu"), store[DATABASE][servers.space], "p")
+        await asyncio.to_thread(blocking.update, {"_id": "off 1"}, {"$inc": {"likes": 1}})
+        await asyncio.to_thread(blocking.insert_many, [{"_id": "off 3"}])
+    found = await collection.find({"_id": {"$regex": "^off"}}, sort=[("_id", 1)]).to_list()
+    assert found == [{"_id": "off 1", "likes": 2}, {"_id": "off 2"}, {"_id": "off 3"}]
+
+
 async def test_the_synchronous_shim_does_the_same(
     servers: MongoDbStore, rendezvous_server: TestServer
 ) -> None:

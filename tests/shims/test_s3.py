@@ -80,6 +80,19 @@ async def test_a_shim_writes_the_data_with_its_marker(
         assert await find(probe, [first, second]) == {first, second}
 
 
+@pytest.mark.usefixtures("turned_off")
+async def test_a_shim_that_is_turned_off_writes_only_the_data(
+    servers: S3Store, posts: S3Shim
+) -> None:
+    await asyncio.to_thread(posts.write, "off", b"old", IfNoneMatch="*")
+    with pytest.raises(ClientError, match="PreconditionFailed"):
+        await asyncio.to_thread(posts.upload, "off", BytesIO(b"lost"), IfNoneMatch="*")
+    await asyncio.to_thread(posts.upload, "off", BytesIO(b"new"), Metadata={"color": "red"})
+    store = servers.client("eu")
+    found = await asyncio.to_thread(store.head_object, Bucket=servers.space, Key="off")
+    assert (found["Metadata"], await servers.read("eu", "off")) == ({"color": "red"}, b"new")
+
+
 async def test_writers_of_one_object_do_not_hide_each_other(
     servers: S3Store, posts: S3Shim, rendezvous_server: TestServer
 ) -> None:

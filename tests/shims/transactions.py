@@ -107,6 +107,17 @@ class TransactionContract:
                     assert branch_id in rendezvous_server.open_branches("orders", "eu")
                     await remove_markers(store)
 
+    @pytest.mark.usefixtures("turned_off")
+    async def test_only_the_data_is_committed_while_rendezvous_is_off(
+        self, store: SqlStore, driver: Driver, rendezvous_server: TestServer
+    ) -> None:
+        async with driver.open(store.url("eu")) as connection:
+            with rendezvous_server.client("eu").request():
+                async with driver.tagged(rendezvous_server, connection):
+                    await driver.execute(connection, insert(1))
+        assert await store.read("eu", "p1") == b"data"
+        assert not await markers(store)
+
     async def test_an_error_undoes_everything_and_closes_the_branch(
         self, store: SqlStore, driver: Driver, rendezvous_server: TestServer
     ) -> None:

@@ -33,6 +33,7 @@ from rendezvous_raft.context import claim_missing_context, current_session, ente
 from rendezvous_raft.instrument.patching import function_proxy, private_names, versions
 from rendezvous_raft.instrument.patching.imports import after_each_import, forget
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.tracking.blocks import suppressed
 
 _ANY_CALL = "takes_any_call"
@@ -100,6 +101,9 @@ class Patcher(ABC):
         self.rules: tuple[Any, ...] = tuple(rules)
         self._patches: dict[str, _Adapter] = {}
         """The adapters by the name of their library. The adapter for `hooks()` has the name ""."""
+        if is_disabled():
+            # Subclasses, also those of other packages, do further work in their `instrument`.
+            vars(self).update(instrument=lambda: self, uninstrument=lambda: None)
 
     @abstractmethod
     def hooks(self) -> Iterable[tuple[Any, str, Hook]]:

@@ -28,6 +28,7 @@ from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument.request import cluster_client
 from rendezvous_raft.instrument.rule import needs_cluster
 from rendezvous_raft.instrument.rule_types.holds import TIMEOUT_S, WHY_CLUSTER
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.protocol.policies import check_seconds
 from rendezvous_raft.system import clock, once, tracing
 from rendezvous_raft.tracking.blocks import is_tracked
@@ -129,6 +130,8 @@ class Hold:
         It does not wait if the request cannot have writes (`is_blank`), or under `rendezvous run
         --observe`.
         """
+        if is_disabled():
+            return True
         if (session := self._session) is None:
             evidence.count(evidence.Reason.HOLD, NO_REQUEST if once.is_first(NO_REQUEST) else "")
             return False

@@ -45,6 +45,7 @@ from rendezvous_raft.instrument.rule import needs_cluster
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.protocol.policies import OnTimeout, check_policy, check_timeout
 from rendezvous_raft.system import Logger, clock, tracing
 from rendezvous_raft.tracking.reads import observations
@@ -158,7 +159,7 @@ class Work:
                 "name", f"must be 1 to {NAME_LENGTH_MAX} letters, digits and any of _.:/@-"
             )
         check_policy("on_timeout", on_timeout)
-        if cluster_client.is_standalone():
+        if cluster_client.is_standalone() and not is_disabled():
             cause = "a worker leaves no marker that a reader could look for"
             raise InvalidArgument.for_field(f"Work({name!r})", needs_cluster(cause))
         self.name = name
@@ -183,7 +184,7 @@ class Work:
     async def _expect(self) -> AsyncGenerator[None]:
         from rendezvous_raft.tracking.writes.registrar import Registration  # noqa: PLC0415 - gRPC
 
-        if (session := entered_session()) is None:
+        if (session := _request()) is None:
             yield
             return
         branch_id = _ids.branch_id(self.name)
@@ -209,7 +210,7 @@ class Work:
     async def _perform(self, *, is_async: bool) -> AsyncGenerator[None]:
         from rendezvous_raft.client import background, reports  # noqa: PLC0415 - loads gRPC
 
-        session = entered_session()
+        session = _request()
         yield
         if session is None or not (jobs := list(filter(self._is_own, _jobs_in(session)))):
             return
@@ -242,7 +243,7 @@ class Work:
 
     @asynccontextmanager
     async def _await(self, *, is_async: bool) -> AsyncGenerator[bool]:
-        session = entered_session()
+        session = _request()
         if session is not None and observations.is_on():
             # `rendezvous run --observe` only records what would happen. The record names no table
             # (`name_data`), but has the caller's place in the code, which only this thread knows.
@@ -387,6 +388,11 @@ class Work:
     def _is_own(self, branch_id: str) -> bool:
         """Returns whether a branch is a job of this `Work`."""
         return horizon.split(branch_id)[0] == f"{self.name}-"
+
+
+def _request() -> Session | None:
+    """Returns the current request. Without one, all blocks do nothing."""
+    return None if is_disabled() else entered_session()
 
 
 def _is_late(error: RendezvousError) -> bool:
