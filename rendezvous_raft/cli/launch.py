@@ -31,6 +31,15 @@ def environment_for(rules: str, settings: Mapping[str, str | None]) -> dict[str,
     }
 
 
+def metrics_address(text: str) -> tuple[str, int]:
+    """Returns the host and port of `[HOST:]PORT`, or raises `ValueError`."""
+    host = r"\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]*"
+    parts = re.fullmatch(rf"(?:({host}):)?([0-9]{{1,5}})", text.strip())
+    if parts is None or not 0 < int(parts[2]) <= 65_535:
+        raise ValueError("must be a port from 1 to 65535, or HOST:PORT, such as 10.0.1.5:9464")
+    return (parts[1] or "127.0.0.1").strip("[]"), int(parts[2])
+
+
 def is_stream(path: str) -> bool:
     """Returns whether a path exists, but other processes cannot read the same content from it.
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from rendezvous_raft.admin.failures import OperationFailed
 from rendezvous_raft.cli.declaration import SHARED_OPTIONS, Command
 from rendezvous_raft.cli.parameters import OUTPUT_OPTIONS, Parameter, items_of, seconds_of
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.settings import inputs
 
 if TYPE_CHECKING:
@@ -78,7 +79,9 @@ class Parser(argparse.ArgumentParser):
             known = (flag for one in self._parameters.values() for flag in one.flags.split())
             flag = unknown[0].partition("=")[0]
             self.error(f"no such option: {flag}{inputs.suggestion(flag, known)}")
-        self._warn_of_unknown_variables()
+        is_off = has_rest and is_disabled()
+        if not is_off:
+            self._warn_of_unknown_variables()
         given = {}
         for field, one in self._parameters.items():
             words, variable = getattr(typed, field), f"{inputs.PREFIX}{self._name}_{field}".upper()
@@ -90,8 +93,8 @@ class Parser(argparse.ArgumentParser):
             except ValueError as error:
                 if words or not one.flags:
                     self.error(f"invalid {(one.flags or str(one.metavar)).split()[-1]} ({error})")
-                # The form of the output must not stop an application.
-                if not (has_rest and field in OUTPUT_OPTIONS):
+                # The form of the output must not stop an application, nor a variable that is off.
+                if not (is_off or (has_rest and field in OUTPUT_OPTIONS)):
                     self.error(f"invalid {variable} ({error})")
         return self._kind(given, frozenset(one for one in given if getattr(typed, one)), base)
 

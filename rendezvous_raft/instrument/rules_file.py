@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 RULES_VARIABLE = "RENDEZVOUS_AUTO_RULES"
 """The variable that names the rules file."""
+METRICS_VARIABLE = "RENDEZVOUS_METRICS"
+"""The variable of `rendezvous run --metrics`. That command hides it from the application."""
 UNCHECKED_VARIABLE = "_RENDEZVOUS_UNCHECKED_RULES"
 """Names the rules file as the user has typed it, if `rendezvous run` leaves its check to the
 application's first process. That process removes the variable."""
