@@ -38,6 +38,7 @@ class Application:
     """The shop with its primary and replica. Closing `stack` stops all three."""
 
     address: str
+    metrics_address: str
     _primary: RedisServer
     _replica: RedisServer
     postgres: PostgresStore
@@ -49,17 +50,14 @@ class Application:
     async def start(self, endpoints: str, *, has_postgres: bool) -> None:
         """Blocks until the shop answers. Without the endpoints of a cluster, it is standalone."""
         urls = await (self._start_postgres() if has_postgres else self._start_redis_pair())
-        (counts := self._directory / "metrics").mkdir()
-        variables = {
-            "PYTHONPATH": str(Path(__file__).parents[2]),
-            "PROMETHEUS_MULTIPROC_DIR": str(counts.absolute()),
-        }
+        variables = {"PYTHONPATH": str(Path(__file__).parents[2])}
         if endpoints:
             variables["RENDEZVOUS_ENDPOINTS"] = endpoints
         init = await self._start(variables, "init", *([] if endpoints else ["--standalone"]), *urls)
         if await asyncio.wait_for(init.wait_exit(), READY_TIMEOUT_S):
             raise Void(f"`rendezvous init` failed: {init.log_tail()}")
-        self.address = f"{LOOPBACK}:{free_ports(1)[0]}"
+        self.address, self.metrics_address = (f"{LOOPBACK}:{port}" for port in free_ports(2))
+        variables["RENDEZVOUS_METRICS"] = self.metrics_address
         shop = await self._start(
             variables, "run", sys.executable, "-m", "chaos.drill.shop", self.address, *urls
         )
@@ -68,7 +66,7 @@ class Application:
             if not shop.running:
                 raise Void(f"the application exited: {shop.log_tail()}")
             with suppress(OSError, ValueError):  # it is still starting
-                return (await fetch_page(self.address, "/metrics"))[0] == 200
+                return (await fetch_page(self.address, "/health"))[0] == 200
             return False
 
         await evidence(answers, "the application did not answer", timeout_s=READY_TIMEOUT_S)

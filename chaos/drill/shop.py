@@ -2,7 +2,7 @@
 
 Usage: rendezvous run python -m chaos.drill.shop ADDRESS PRIMARY_URL REPLICA_URL
 
-Several workers share the port, and export their metrics as docs/dashboard.md says.
+Several workers share the port, and `rendezvous run --metrics` serves their metrics.
 """
 
 from __future__ import annotations
@@ -13,11 +13,9 @@ import threading
 import time
 
 import flask
-import prometheus_client
 import redis
 import sqlalchemy
 from flask.typing import ResponseReturnValue
-from prometheus_client.multiprocess import MultiProcessCollector
 from werkzeug.serving import make_server
 
 from rendezvous_raft.instrument import Work
@@ -80,20 +78,12 @@ def add_postgres_pages(app: flask.Flask, primary_url: str, replica_url: str) -> 
     app.get("/<kind>/<key>")(show)
 
 
-def metrics() -> ResponseReturnValue:
-    """Answers with the counts of all workers, also of dead ones."""
-    registry = prometheus_client.CollectorRegistry()
-    MultiProcessCollector(registry)  # type: ignore[no-untyped-call]
-    text = prometheus_client.generate_latest(registry)
-    return text, {"Content-Type": "text/plain; version=0.0.4"}
-
-
 def main(address: str, primary_url: str, replica_url: str) -> None:
     """Serves the shop until the first process is killed. `POST /crash` ends a worker."""
     app = flask.Flask("shop")
     add_pages = add_redis_pages if primary_url.startswith("redis") else add_postgres_pages
     add_pages(app, primary_url, replica_url)
-    app.get("/metrics")(metrics)
+    app.get("/health", endpoint="health")(lambda: "ok")
     app.post("/crash", endpoint="crash")(lambda: os._exit(1))
     host, port = address.split(":")
     server, parent = make_server(host, int(port), app, threaded=True), os.getpid()

@@ -215,7 +215,7 @@ class Site:
     async def _start_application(self) -> None:
         endpoints = await self._endpoints(REGIONS[0]) if self.layout.has_cluster else []
         await self.application.start(",".join(endpoints), has_postgres=self.layout.has_postgres)
-        self.targets[self.application.address] = {"job": JOB}
+        self.targets[self.application.metrics_address] = {"job": JOB}
         if endpoints:
             await self._start_monitor("shop-monitor", endpoints, self.application.watch())
 
