@@ -16,3 +16,8 @@ scrape_configs:
       - {targets: ["127.0.0.1:7606"], labels: {role: monitor, node: monitor, region: eu}}
     relabel_configs:
       - {target_label: cluster, replacement: dev}
+
+  # An application under `rendezvous run --metrics 9464`.
+  - job_name: application
+    static_configs:
+      - {targets: ["127.0.0.1:9464"]}

@@ -23,3 +23,6 @@ scrape_configs:
       - {targets: ["monitor-ap:7601"], labels: {role: monitor, node: monitor-ap, region: ap}}
     relabel_configs:
       - {target_label: cluster, replacement: rendezvous-compose}
+
+  # Give each application its own job, with the ports of `rendezvous run --metrics`.
+  # - {job_name: shop, static_configs: [{targets: ["10.0.1.5:9464", "10.0.1.5:9465"]}]}

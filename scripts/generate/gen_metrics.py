@@ -55,8 +55,8 @@ They all also have the usual metrics of a Python process: `process_*` and `pytho
 
 ## Applications
 
-The SDK uses the default registry \
-of `prometheus_client`, if the application has installed it.
+`rendezvous run --metrics` serves these. Without that flag, the SDK uses the default registry \
+of `prometheus_client`, if the application has imported it.
 
 {applications}
 """
