@@ -27,10 +27,13 @@ tls:
   # Nodes and gateways refuse the certificates in ca.crl if the Secret has it when they start.
   # With true, they do not start without it.
   revocationList: false
-  # Instead of secretName: the issuer with which cert-manager issues and renews all certificates,
-  # such as {name: rendezvous-ca, kind: Issuer}.
+  # Instead of secretName: cert-manager creates a CA for this release, and issues and renews all
+  # certificates.
+  certManager: false
+  # Instead of both: an issuer of cert-manager that you have, such as {name: ca, kind: Issuer}.
+  # Its CA must keep its key when it is renewed.
   issuerRef: {}
-  # With issuerRef: the applications that get a certificate, in the Secret RELEASE-client-NAME-tls.
+  # With cert-manager: the applications that get a certificate, in the Secret RELEASE-client-NAME-tls.
   clients: []
 # Runs without certificates. Everybody who reaches a node can then change its data.
 insecure: false

@@ -366,6 +366,24 @@ def test_cert_manager_is_asked_for_the_roles_and_the_usual_names_of_the_services
         assert {service + end for end in ends} <= {*specs[f"Certificate/{owner}-tls"]["dnsNames"]}
 
 
+def test_all_certificates_of_all_shards_come_from_one_ca_that_keeps_its_key():
+    values = "tls: {certManager: true, clients: [orders]}"
+    home, shard = render("shop", values), render("shop-s2", f"{values}\nshardOf: shop")
+    specs = [one["spec"] for one in (home | shard).values() if one["kind"] == "Certificate"]
+    (authority,) = (one for one in specs if one.get("isCA"))
+    (issuer,) = {one["issuerRef"]["name"] for one in specs if one is not authority}
+    assert home[f"Issuer/{issuer}"]["spec"] == {"ca": {"secretName": authority["secretName"]}}
+    assert home[f"Issuer/{authority['issuerRef']['name']}"]["spec"] == {"selfSigned": {}}
+    assert not [name for name in shard if name.startswith("Issuer/")]
+    own = render("shop", f"tls: {{issuerRef: {{name: {issuer}, kind: Issuer}}, clients: [orders]}}")
+    assert own.items() <= home.items()
+    recipe = yaml.safe_load(re.search(r"(?s)```yaml\n(apiVersion: cert-man.*?)```", GUIDE)[1])
+    for one in (authority, recipe["spec"]):
+        assert one["privateKey"]["rotationPolicy"] == "Never"
+        # A pod trusts the CA's certificate from its last renewal, which is up to 60 days ago.
+        assert int(one["duration"].removesuffix("h")) / 24 / 3 > 90
+
+
 def test_the_values_of_init_reach_the_monitors_of_each_region_without_a_password(
     tmp_path, monkeypatch
 ):
@@ -428,6 +446,12 @@ def test_an_alert_fires_when_the_backups_stop(tmp_path):
         ("insecure: true\ngateways: {enabled: true, maxReplicas: 1}", "must not be above"),
         ("insecure: true\ntls: {revocationList: true}", "tls.revocationList: needs certificates"),
         ("tls: {secretName: a, issuerRef: {name: b}}", "either this value or tls.secretName"),
+        ("tls: {certManager: true, issuerRef: {name: b}}", "creates a new CA, so it excludes"),
+        (
+            "{tls: {certManager: true}, replicas: 1, members: [{name: shop-0, region: local,"
+            " host: a}, {name: far-0, region: us, host: b}]}",
+            "would get another CA",
+        ),
         ("insecure: true\nimage: {digest: abc}", "does not match pattern"),
         ("insecure: true\nbackups: {schedule: hourly}", "/backups/schedule"),
         ("insecure: true\nbackups: {keep: 0}", "/backups/keep"),

@@ -185,9 +185,18 @@ securityContext:
 resources: {requests: {cpu: 50m, memory: 64Mi}, limits: {memory: 1Gi}}
 {{- end }}
 
+{{- /* The issuer of cert-manager as JSON, or nothing. A further shard has that of its home shard. */}}
+{{- define "rendezvous.issuer" -}}
+{{- if .Values.tls.certManager }}
+{{- dict "name" (printf "%s-ca" (.Values.shardOf | default .Release.Name)) "kind" "Issuer" | toJson }}
+{{- else if .Values.tls.issuerRef }}
+{{- toJson .Values.tls.issuerRef }}
+{{- end }}
+{{- end }}
+
 {{- /* Not empty if the release has certificates. */}}
 {{- define "rendezvous.hasTls" -}}
-{{ if or .Values.tls.secretName .Values.tls.issuerRef }}true{{ end }}
+{{ if or .Values.tls.secretName (include "rendezvous.issuer" .) }}true{{ end }}
 {{- end }}
 
 {{- /*
@@ -219,7 +228,7 @@ enforce
 {{- /* The name of the certificate for a role. Takes (list $ ROLE). */}}
 {{- define "rendezvous.certificate" -}}
 {{- $root := first . }}
-{{- if $root.Values.tls.issuerRef }}
+{{- if include "rendezvous.issuer" $root }}
 {{- last . }}
 {{- else if has (include "rendezvous.authorization" $root) (list "audit" "enforce") }}
 {{- $secret := lookup "v1" "Secret" $root.Release.Namespace $root.Values.tls.secretName }}
@@ -261,7 +270,7 @@ optional: the list may be missing, and so may the pods that a release does not h
 {{- define "rendezvous.tlsVolume" -}}
 {{- $root := first . }}{{ $names := index . 1 }}{{ $isServer := last . -}}
 name: tls
-{{- if $root.Values.tls.issuerRef }}
+{{- if include "rendezvous.issuer" $root }}
 projected:
   defaultMode: 0440
   sources:

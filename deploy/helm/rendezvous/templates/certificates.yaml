@@ -1,4 +1,4 @@
-{{- if .Values.tls.issuerRef }}
+{{- if include "rendezvous.issuer" . }}
 {{- $id := .Values.clusterId }}
 {{- $certificates := dict }}
 {{- /* The certificates that also serve, each with its Service and any further name. */}}
@@ -35,7 +35,7 @@ metadata:
   labels: {{- include "rendezvous.objectLabels" $ | nindent 4 }}
 spec:
   secretName: {{ $secret }}
-  issuerRef: {{ toJson $.Values.tls.issuerRef }}
+  issuerRef: {{ include "rendezvous.issuer" $ }}
   commonName: {{ $name }}
   privateKey: {algorithm: ECDSA, encoding: PKCS8, rotationPolicy: Always}
   uris: {{ toJson $uris }}

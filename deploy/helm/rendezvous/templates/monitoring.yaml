@@ -23,7 +23,7 @@ spec:
       tlsConfig:
         # Prometheus connects to the address of the pod, which no certificate names.
         serverName: {{ trimAll "[]" $member.host | quote }}
-        {{- if $.Values.tls.issuerRef }}
+        {{- if include "rendezvous.issuer" $ }}
         {{- $secret := include "rendezvous.issuedSecret" (list $ "viewer") }}
         ca: {secret: {name: {{ $secret }}, key: ca.crt}}
         cert: {secret: {name: {{ $secret }}, key: tls.crt}}

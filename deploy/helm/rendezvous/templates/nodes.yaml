@@ -1,8 +1,11 @@
 {{- if not (or (include "rendezvous.hasTls" .) .Values.insecure) }}
-{{- fail "tls.secretName: name a Secret with certificates, or set insecure=true to try Rendezvous without them. With cert-manager, set tls.issuerRef" }}
+{{- fail "tls.secretName: name a Secret with certificates, or set insecure=true to try Rendezvous without them. With cert-manager, set tls.certManager=true" }}
 {{- end }}
 {{- if and .Values.tls.secretName .Values.tls.issuerRef }}
 {{- fail "tls.issuerRef: set either this value or tls.secretName" }}
+{{- end }}
+{{- if and .Values.tls.certManager (or .Values.tls.secretName .Values.tls.issuerRef) }}
+{{- fail "tls.certManager: creates a new CA, so it excludes tls.secretName and tls.issuerRef" }}
 {{- end }}
 {{- if .Values.tls.revocationList }}
 {{- $name := required "tls.revocationList: needs certificates; set tls.secretName" .Values.tls.secretName }}
