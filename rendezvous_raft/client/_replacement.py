@@ -5,9 +5,14 @@ with one address would stay on a node that is cut off, removed or not ready. Whe
 refuses a call, the client opens a second connection to the same address, a *candidate*, and asks
 gRPC's health service there. Later calls use the candidate only if its node is ready.
 
+A name with several addresses needs the same, because gRPC connects to the first address that
+accepts. Ordinary connections keep that order, which may put the nearest node first. A candidate
+shuffles the addresses.
+
 Otherwise the old connection stays. Its node still answers what it can without a leader, whereas a
-balancer without a ready node may accept no connection at all. Only a further refusal leads to the
-next candidate, after a growing pause. An outage therefore causes no storm of connections.
+balancer without a ready node may accept no connection at all. The next candidate follows after a
+growing pause, and only within `SEARCH_S` of a refusal. An outage therefore causes no storm of
+connections.
 
 After a switch, the client asks the old node too, and repeats its writes in flight only if that node
 is not ready. A ready node refuses calls as well, for example those for a shard without a leader. It
@@ -33,6 +38,9 @@ PAUSE_S_MIN = 0.1
 """The pause after the first candidate. Each further pause is twice as long."""
 PAUSE_S_MAX = 10.0
 """The longest pause. After so much time without a refusal, the pauses begin anew."""
+SEARCH_S = 2.0
+"""How long after a refusal further candidates may follow. A node keeps a read for seconds before it
+refuses it, so one candidate for each refusal would be too few."""
 ANSWER_S = 3.0
 """Time for a candidate to connect and answer."""
 
@@ -47,6 +55,12 @@ class Pace:
     def __init__(self) -> None:
         self._pause_s = PAUSE_S_MIN
         self._next_at = -math.inf
+        self.refused_at = -math.inf
+
+    @property
+    def resumes_at(self) -> float | None:
+        """When the next candidate follows one that has failed. None: after the next refusal."""
+        return self._next_at if self._next_at < self.refused_at + SEARCH_S else None
 
     def admits(self, now: float) -> bool:
         """Returns whether a candidate may connect now, and if so, begins the next pause."""

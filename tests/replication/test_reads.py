@@ -167,7 +167,8 @@ def test_without_a_confirmation_nobody_is_current(leader: str | None) -> None:
         with pytest.raises(errors.NoLeader) as failed:
             await bench.read(seconds=3)
         assert failed.value.leader == leader
-        assert now_s() == pytest.approx(1_003)
+        # Without a leader, the refusal must reach the caller before the caller's timeout.
+        assert now_s() == pytest.approx(1_003 if leader else 1_002.5)
         bench.nothing_is_left()
 
     check()

@@ -29,6 +29,10 @@ RETRY_S = 0.5
 """How often the node asks again for the readers without an index. A late answer to the first
 request still counts, because its index is from after the read began."""
 
+REFUSAL_S = 0.5
+"""A node without a leader refuses a read so long before its deadline, but gives up at most a fifth
+of the read's time. A caller that only sees a timeout would not look for another node."""
+
 EARLY_READS_MAX = 1024
 """The requests that a new leader keeps. The readers of older ones ask again after `RETRY_S`."""
 
@@ -88,6 +92,8 @@ class ReadBarriers:
         self._gather([future])
         self._retry = self._retry or loop.call_later(RETRY_S, self._ask_after_silence)
         try:
+            if leader() is None:
+                deadline_s -= min(REFUSAL_S, (deadline_s - started_s) / 5)
             if not await self._sleepers.sleep(future, deadline_s):
                 raise _too_late(leader(), confirmed=future in self._confirmed)
             self._observer.read_barrier_done(self._clock.monotonic_s() - started_s)

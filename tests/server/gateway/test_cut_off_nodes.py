@@ -10,9 +10,11 @@ import asyncio
 import socket
 import time
 from contextlib import aclosing, suppress
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import grpc
 import pytest
 from routing_world import id_in, waits_at
 from support.balancer import Balancer
@@ -30,8 +32,8 @@ from rendezvous_raft import (
     WaitOutcome,
 )
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import _pipeline, _replacement, transport
-from rendezvous_raft.errors import Draining, NoLeader, NotReady, ReadOnly
+from rendezvous_raft.client import _connections, _pipeline, _replacement, transport
+from rendezvous_raft.errors import Draining, NoLeader, NotReady, ReadOnly, RendezvousError
 from rendezvous_raft.server.api import convert
 
 pytestmark = pytest.mark.slow
@@ -250,6 +252,55 @@ async def test_a_write_finds_the_ready_node_behind_one_address(world, error, is_
     else:
         await client_of(world, balancer, timeout=60).register_request("r")
     assert far.node.statistics().requests == 1
+
+
+def name_of(monkeypatch, *nodes):
+    """Returns a name with the nodes' addresses in a fixed order. gRPC's list stands in for DNS."""
+    name, open_channel = "nodes.invalid:7600", grpc.insecure_channel
+    listed = "ipv4:" + ",".join(one.grpc_address for one in nodes)
+    monkeypatch.setattr(
+        grpc,
+        "insecure_channel",
+        lambda to, *more: open_channel(listed if to == name else to, *more),
+    )
+    monkeypatch.setattr(_replacement, "PAUSE_S_MAX", 0.1)  # A candidate's address is random.
+    return SimpleNamespace(grpc_address=name)
+
+
+@pytest.mark.parametrize("way", ["stream", "unary", "blocking", "one gateway"])
+async def test_a_name_leads_to_its_first_node_and_then_to_a_ready_one(world, monkeypatch, way):
+    near, far = await world.node(), await world.node()
+    name = name_of(monkeypatch, near, far)
+    if way == "blocking":
+        client = world.stack.enter_context(Client(name.grpc_address))
+        register = partial(asyncio.to_thread, client.register_request)
+    else:
+        register = (await route(world, way, [name])).register_request
+    await register("first", timeout=30)
+    refuse_writes(near)
+    await register("second", timeout=30)
+    assert [one.node.statistics().requests for one in (near, far)] == [1, 1]
+
+
+async def test_one_refusal_is_enough_to_pass_several_unready_nodes(world, monkeypatch):
+    monkeypatch.setattr(_replacement, "SEARCH_S", 60)
+    *unready, far = [await world.node() for _ in range(3)]
+    balancer = await balancer_of(world, *map(refuse_writes, unready), far)
+    client = client_of(world, balancer, retry=RetryPolicy(budget_max=0))
+    with pytest.raises(NoLeader):
+        await client.register_request("r")
+    await until(lambda: balancer.opened == 3)
+
+
+async def test_a_client_leaves_a_node_that_has_never_answered_it(world, monkeypatch):
+    monkeypatch.setattr(_connections, "SILENCE_S_MAX", 0)
+    near, far = cut(await world.node()), await world.node()
+    near.node.replicator.submit = lambda *_, **__: SimpleNamespace(answer=asyncio.Future())
+    client = client_of(world, name_of(monkeypatch, near, far), pipeline=False, timeout=0.2)
+    async with asyncio.timeout(30):
+        while not far.node.statistics().requests:
+            with suppress(RendezvousError):
+                await client.register_request()
 
 
 @pytest.mark.parametrize("way", ["endpoints", "one address", "one gateway"])
