@@ -26,7 +26,7 @@ EXTRAS = {
     "debug": "cli",
     "demo": "demo",
     "dev": "server,redis",
-    "doctor": "monitor",
+    "doctor": "",
     "gateway": "server",
     "init": "monitor",
     "monitor": "monitor",
@@ -45,7 +45,6 @@ EXTRAS = {
 WITHOUT_EXTRAS = {
     "": "`init --standalone`, `doctor` and `run` work without it",
     "init": "with --standalone, it needs no further package",
-    "doctor": "for rules with `standalone = true`, it needs no further package",
 }
 """What works without an extra, by the command that has asked for one."""
 WITHOUT_CLICK = ("init", "doctor", "run")
@@ -126,7 +125,7 @@ def _has_click() -> bool:
 
 def _extras(module: str, command: str, arguments: list[str]) -> str:
     """Returns all extras that a command line needs, so that one installation is enough."""
-    from rendezvous_raft.settings.datastores import DATASTORES, MONITOR_FILE  # noqa: PLC0415
+    from rendezvous_raft.settings.datastores import DATASTORES  # noqa: PLC0415
 
     extra = EXTRAS.get(command) or "cli"
     if any((command, word) in ON_FILES for word in arguments):
@@ -134,8 +133,8 @@ def _extras(module: str, command: str, arguments: list[str]) -> str:
     words: list[str] = []
     if command in {"monitor", "demo", "init"}:
         words += (re.split("[:+]", word)[0].rpartition("=")[2] for word in arguments)
-    if command in {"monitor", "dev", "doctor"}:
-        words += _kinds_in_settings(arguments, MONITOR_FILE if command == "doctor" else "")
+    if command in {"monitor", "dev"}:
+        words += _kinds_in_settings(arguments)
     named = {find_keyword(word, DATASTORES) for word in words}
     drivers = {
         one.extra
@@ -145,8 +144,9 @@ def _extras(module: str, command: str, arguments: list[str]) -> str:
     return ",".join(dict.fromkeys([*extra.split(","), *sorted(filter(None, drivers))]))
 
 
-def _kinds_in_settings(arguments: list[str], file: str) -> list[str]:
-    """Returns the kinds of datastores in the monitors' settings. `file` is their default."""
+def _kinds_in_settings(arguments: list[str]) -> list[str]:
+    """Returns the kinds of datastores in the monitors' settings."""
+    file = ""
     for option, value in pairwise(part for word in arguments for part in word.split("=", 1)):
         if option in {"-c", "--config", "--monitors"}:
             file = value

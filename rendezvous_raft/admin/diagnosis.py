@@ -2,8 +2,8 @@
 
 The path is: register a branch, write its marker on the primary, see the marker on each replica, and
 have a monitor close the branch. A step that does not depend on a failed one still runs, so that one
-run names all that is missing. On the servers that the marker has reached, `rehearsal/` then tries
-what the application does itself, which needs no cluster.
+run names all that is missing. If only the monitors' URLs are known, `rehearsal/` then tries
+what the application does itself, on the servers that the marker has reached.
 """
 
 from __future__ import annotations
@@ -24,17 +24,15 @@ from rendezvous_raft.admin.trial import (
     creation_command,
     is_read_only,
 )
+from rendezvous_raft.admin.watches import Watch
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.monitor.inspection import find_branch
-from rendezvous_raft.monitor.ports import Probe, ProbeError
+from rendezvous_raft.monitor.ports import PendingBranch, Probe, ProbeError
 from rendezvous_raft.monitor.primaries import DATABASES
-from rendezvous_raft.monitor.runner import build_probe
-from rendezvous_raft.monitor.settings import WatchConfig
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
 from rendezvous_raft.settings.inputs import suggestion
 from rendezvous_raft.settings.servers import Server
-from rendezvous_raft.types import NoCheckpoint
+from rendezvous_raft.types import BranchId, NoCheckpoint
 
 ANSWER_TIMEOUT_S = 10.0
 AS_APPLICATION = (
@@ -59,7 +57,7 @@ class Route:
     service: str
     tag: str
     regions: Sequence[str]
-    watches: Sequence[WatchConfig]
+    watches: Sequence[Watch]
     """Monitors with other settings may serve further regions."""
     kind: str
     primary: Server | None
@@ -67,19 +65,14 @@ class Route:
     rule: object
     """What says where markers go: the rule of the application, or else the probe's settings."""
     table: str = ""
-    """The table of that rule in its file. Empty: no rule covers the primary."""
+    """The table of that rule in its file, for a rehearsal. Empty: the route needs none."""
     readers: Sequence[Server] = ()
     """The replicas with the users of the application. Empty: only `replicas` are known."""
 
     @property
     def replicas(self) -> list[Server]:
         """The servers that the monitors read, with the user of the monitors."""
-        return self.servers_of(self.watches)
-
-    def servers_of(self, watches: Sequence[WatchConfig]) -> list[Server]:
-        """Returns those of some monitors."""
-        urls = (url for one in watches for url in getattr(one.probe, "endpoints", ()))
-        return [Server(kind=self.kind, url=url) for url in urls if "://" in url]
+        return [server for one in self.watches for server in one.servers]
 
 
 class Diagnosis:
@@ -104,7 +97,7 @@ class Diagnosis:
         self._announced = announced
         self._timeout_s = timeout_s
         self._request_id = self._branch_id = DOCTOR_PREFIX + IdFactory().request_id()
-        self._reached: list[WatchConfig] = []
+        self._reached: list[Watch] = []
         """The monitors whose servers have shown the marker."""
         self._monitored = [
             one for one in route.regions if one in (announced or {}).get(route.service, ())
@@ -115,15 +108,14 @@ class Diagnosis:
 
         Raises:
             RendezvousError: The cluster has stopped answering, or refuses a call.
-            ConfigError: See `build_probe`.
         """
         route = self._route
         trial = route.primary and Trial(
             route.service,
             route.primary,
-            route.replicas,
+            route.replicas or route.readers,
             route.rule,
-            for_cluster=True,
+            for_cluster=any(one.settings for one in route.watches),
             timeout_s=self._timeout_s,
         )
         registers = route.primary is not None and self._monitored
@@ -154,17 +146,16 @@ class Diagnosis:
         """Runs the steps of an instrumented application. It blocks."""
         route, rule, primary = self._route, self._route.rule, self._route.primary
         assert primary and isinstance(rule, Rule)  # noqa: S101, PT018 - see `Route.table`
-        watched = [one for one in route.servers_of(self._reached) if one.name != primary.name]
+        reached = [server for one in self._reached for server in one.servers]
+        watched = [one for one in reached if one.name != primary.name]
         if is_multi_host(primary):  # Any of its hosts may be the primary.
-            watched = list(filter(is_read_only, route.servers_of(self._reached)))
-        readers = [one for one in route.readers or watched if covers(rule, one)]
-        if not rule.trust_connection:  # Its reads rely on the monitors alone.
-            rule, readers = replace(rule, trust_connection=True), []
-        elif Trial(route.service, primary).splits_reads():
+            watched = list(filter(is_read_only, reached))
+        readers = [one for one in watched if covers(rule, one)]
+        if Trial(route.service, primary).splits_reads():
             readers.append(primary)
         findings = rehearse(route.table, rule, [primary, *readers], self._timeout_s)
         # The user of a monitor may have fewer rights than that of the application.
-        unsure = [one.name for one in readers if not route.readers and one.user != primary.user]
+        unsure = [one.name for one in readers if one.user != primary.user]
         for place, one in enumerate(findings):
             if one.detail == UNTRIED:  # This may be the environment of the servers.
                 findings[place] = replace(one, result="warning")
@@ -175,21 +166,15 @@ class Diagnosis:
     async def _check_region(self, region: str, *, is_sent: bool) -> list[Finding]:
         subject = f"{self._route.service} in {region}"
         findings: list[Finding] = []
-        for watch in (one for one in self._route.watches if one.region == region):
-            findings += (access := await check_access(watch))
+        for watch in (one for one in self._route.watches if one.region == region and one.has_probe):
+            findings += (access := await check_access(watch, self._route.rule))
             if any(one.result == "failed" for one in access):
                 continue
-            if not is_sent:
-                findings.append(Finding("ok", subject, "a monitor can read the datastore"))
-                continue
-            probe = build_probe(watch)
-            try:
-                findings.append(followed := await self._follow(probe, region, subject))
+            if is_sent:
+                findings.append(followed := await self._follow(watch, subject))
                 self._reached += [watch] * (followed.result == "ok")
-            except ProbeError as error:
-                findings.append(_explain(subject, error, watch.probe.kind))
-            finally:
-                await probe.close()
+            elif watch.settings:
+                findings.append(Finding("ok", subject, "a monitor can read the datastore"))
         if self._announced is not None and region not in self._monitored:
             regions = self._announced.get(self._route.service)
             hint = (
@@ -205,14 +190,24 @@ class Diagnosis:
                 findings.append(await self._try_fresh_read(region, subject))
         return findings
 
-    async def _follow(self, probe: Probe, region: str, subject: str) -> Finding:
-        """Looks for the marker until all servers of a region have it."""
-        now = asyncio.get_running_loop().time
+    async def _follow(self, watch: Watch, subject: str) -> Finding:
+        """Looks for the marker until all servers of a watch have it."""
+        probe = watch.open_probe(self._route.rule)
+        try:
+            return await self._poll(watch, probe, subject)
+        except (ProbeError, TimeoutError) as error:
+            return _explain(subject, error, watch)
+        finally:
+            await probe.close()
+
+    async def _poll(self, watch: Watch, probe: Probe, subject: str) -> Finding:
+        now, region = asyncio.get_running_loop().time, watch.region
         deadline = now() + self._timeout_s
         while True:
             # In this order, a closed branch without its marker proves that the close was too early.
             is_closed = region in self._monitored and await self._is_closed(region, 0)
-            found = await find_branch(probe, self._branch_id)
+            async with asyncio.timeout(ANSWER_TIMEOUT_S):
+                found = await probe.find_many([PendingBranch(BranchId(self._branch_id))])
             if self._branch_id in found.visible:
                 return Finding("ok", subject, f"the marker is on {', '.join(probe.endpoints)}")
             for error in found.failed.values():
@@ -220,11 +215,22 @@ class Diagnosis:
             behind = ", ".join(one.endpoint for one in found.reports if not one.visible)
             if is_closed:
                 detail = f"a monitor closed the branch before the marker was on {behind}"
-                advice = "a running monitor watches other servers; restart it with these settings"
+                advice = (
+                    "a running monitor watches other servers; restart it with these in its settings"
+                )
                 return Finding("failed", subject, detail, advice)
             if now() >= deadline:
-                return not_arrived(subject, behind, self._timeout_s)
+                return await asyncio.to_thread(self._not_arrived, watch, subject, behind)
             await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _not_arrived(self, watch: Watch, subject: str, behind: str) -> Finding:
+        """Names the cause too, if a replica tells it. It blocks."""
+        finding = not_arrived(subject, behind, self._timeout_s)
+        if watch.kind not in DATABASES:
+            return finding
+        trial = Trial(subject, watch.servers[0], for_cluster=watch.settings is not None)
+        causes = [cause for one in watch.servers for cause in trial.stalls(one)]
+        return replace(finding, next="; ".join(causes) or finding.next)
 
     async def _wait(self, region: str, subject: str) -> Finding:
         if await self._is_closed(region, self._timeout_s):
@@ -274,26 +280,27 @@ async def announced_names(
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def check_access(watch: WatchConfig) -> list[Finding]:
+async def check_access(watch: Watch, rule: object = None) -> list[Finding]:
     """Returns the warnings or the failure with which a monitor would start.
 
     Raises:
         ConfigError: See `build_probe`.
     """
     subject = f"{watch.service} in {watch.region}"
-    probe = build_probe(watch)
+    probe = watch.open_probe(rule)
     try:
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
             return [Finding("warning", subject, text) for text in await probe.check()]
     except (ProbeError, TimeoutError) as error:
-        return [_explain(subject, error, watch.probe.kind)]
+        return [_explain(subject, error, watch)]
     finally:
         await probe.close()
 
 
-def _explain(subject: str, error: Exception, kind: str) -> Finding:
+def _explain(subject: str, error: Exception, watch: Watch) -> Finding:
     """Names the cause of a probe's error."""
     text = str(error) or f"no answer within {ANSWER_TIMEOUT_S:g} s"
-    listed = "the privileges that the guide in docs/datastores lists"
+    kind, listed = watch.kind, "the privileges that the guide in docs/datastores lists"
     rights = DATABASES[kind].reader_rights if kind in DATABASES else listed
-    return explain(subject, text, rights=rights, create=creation_command(kind, for_cluster=True))
+    create = creation_command(kind, for_cluster=watch.settings is not None)
+    return explain(subject, text, rights=rights, create=create)

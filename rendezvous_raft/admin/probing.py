@@ -5,6 +5,7 @@ The functions raise `ConfigError` if the probe of the datastore cannot be create
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -12,10 +13,12 @@ from typing import Any
 
 from rendezvous_raft.admin.target import Note
 from rendezvous_raft.monitor import inspection
-from rendezvous_raft.monitor.ports import MetadataService, Probe, Selection
+from rendezvous_raft.monitor.ports import MetadataService, Probe, ProbeError, Selection
+from rendezvous_raft.monitor.primaries import DATABASES, connected
 from rendezvous_raft.monitor.runner import build_probe, connect
 from rendezvous_raft.monitor.sdk import SdkMetadataService
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
+from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.types import BranchId
 
 
@@ -57,7 +60,10 @@ async def audit_markers(
     timeout_s: float,
     note: Note,
 ) -> dict[str, Any]:
-    """Compares the open branches with the markers. `inspection.audit` explains the arguments."""
+    """Compares the open branches with the markers, and asks each replica whether it has stalled.
+
+    `inspection.audit` explains the arguments.
+    """
     async with (
         _opened_probe(watch) as datastore,
         _connected(settings, watch.region) as metadata,
@@ -74,7 +80,25 @@ async def audit_markers(
         )
     if found.hint:
         note(found.hint)
+    urls = getattr(watch.probe, "endpoints", ()) if watch.probe.kind in DATABASES else ()
+    servers = [Server(kind=watch.probe.kind, url=url) for url in urls]
+    answers = await asyncio.gather(*(asyncio.to_thread(_stalls_of, one) for one in servers))
+    problems = [*(cause for causes, _ in answers for cause in causes), found.problem]
+    if found.behind and not any(problems):
+        note(f"{watch.service}: late branches have no marker on {', '.join(found.behind)}")
+        for doubt in filter(None, (doubt for _, doubt in answers)):
+            note(doubt)
+    found = dataclasses.replace(found, problem=". ".join(filter(None, problems)))
     return {**_names_of(watch), **dataclasses.asdict(found)}
+
+
+def _stalls_of(server: Server) -> tuple[list[str], str]:
+    """Returns why a server applies no changes, or else why it does not tell. It blocks."""
+    try:
+        with connected(server, for_cluster=True) as database:
+            return database.stalls(), ""
+    except ProbeError as error:
+        return [], f"{server.address} does not tell whether its replication runs: {error}"
 
 
 def _whole_selection(watch: WatchConfig) -> Selection:

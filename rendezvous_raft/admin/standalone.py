@@ -121,20 +121,34 @@ def diagnose(file: Path, servers: Sequence[Server], timeout_s: float) -> list[Fi
     if not any(one.result == "failed" for one in findings):
         findings.insert(0, Finding("ok", "rules", f"{file} is valid, and needs no cluster"))
         findings += check_adapters(file)
-        if not servers:
-            detail = "no marker was sent, because the rules name no URLs"
-            advice = "run `rendezvous doctor PRIMARY_URL REPLICA_URL...`"
-            return [*findings, Finding("failed", "servers", detail, advice)]
-        primary = servers[0]
-        kinds = {primary.kind, None} if DATABASES[primary.kind].has_tables else {primary.kind}
-        covering = [(kind, rule) for kind, rule in rules if kind in kinds and covers(rule, primary)]
-        if not covering:
-            detail = f"no rule for {primary.kind} covers {primary.name}, so writes are not tracked"
-            advice = "correct `servers` in the rule, or add one with `rendezvous init --standalone`"
-            findings.append(Finding("failed", "rules", detail, advice))
-        for kind, rule in covering:
-            findings += _try_rule(kind or "sqlalchemy", rule, servers, timeout_s)
+        findings += try_servers(rules, servers, timeout_s)
     return findings
+
+
+def try_servers(
+    rules: Sequence[tuple[str | None, Rule]], servers: Sequence[Server], timeout_s: float
+) -> Iterator[Finding]:
+    """Tries what an application does on its servers, with or without a cluster. See `diagnose`."""
+    if not servers:
+        detail = "no marker was sent, because the rules name no URLs"
+        advice = "run `rendezvous doctor PRIMARY_URL REPLICA_URL...`"
+        yield Finding("failed", "servers", detail, advice)
+        return
+    primary = servers[0]
+    if not (covering := rules_for(primary, rules)):
+        detail = f"no rule for {primary.kind} covers {primary.name}, so writes are not tracked"
+        advice = "correct `servers` in the rule, or add one with `rendezvous init --standalone`"
+        yield Finding("failed", "rules", detail, advice)
+    for kind, rule in covering:
+        yield from _try_rule(kind or "sqlalchemy", rule, servers, timeout_s)
+
+
+def rules_for(
+    primary: Server, rules: Sequence[tuple[str | None, Rule]]
+) -> list[tuple[str | None, Rule]]:
+    """Returns those of `read_rules` that an application applies to a primary."""
+    kinds = {primary.kind, None} if DATABASES[primary.kind].has_tables else {primary.kind}
+    return [(kind, rule) for kind, rule in rules if kind in kinds and covers(rule, primary)]
 
 
 def read_rules(file: Path) -> tuple[list[Finding], list[tuple[str | None, Rule]]]:

@@ -248,6 +248,7 @@ def dev(
 def _read_watches(ctx: click.Context, file: Path) -> tuple[dict[str, object], ...]:
     """Returns the `watch` tables of a file. Ends the command if a monitor could not get ready."""
     from rendezvous_raft.admin.diagnosis import check_access  # noqa: PLC0415
+    from rendezvous_raft.admin.watches import Watch  # noqa: PLC0415
     from rendezvous_raft.cli import monitor  # noqa: PLC0415 - loads slowly
 
     for name in ("services", "replication_delay_ms"):
@@ -258,7 +259,7 @@ def _read_watches(ctx: click.Context, file: Path) -> tuple[dict[str, object], ..
     watches = monitor.load_settings(session, file, {}).watch
     for watch in watches:
         with monitor.usable_settings(session):
-            findings = asyncio.run(check_access(watch))
+            findings = asyncio.run(check_access(Watch.from_settings(watch)))
         for one in findings:
             if one.result == "failed":
                 raise fail(

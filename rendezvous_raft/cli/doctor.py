@@ -1,15 +1,15 @@
 """`rendezvous doctor`: checks the rules, and sends a marker along the path of a write."""
-# ruff: noqa: PLC0415 - only the checks of a cluster need the extra `monitor`
+# ruff: noqa: PLC0415 - only the checks of a cluster need gRPC, which loads slowly
 
 from __future__ import annotations
 
-import re
+import os
 from pathlib import Path
 
 from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.admin.findings import Finding, as_lines
 from rendezvous_raft.admin.rules import is_standalone
-from rendezvous_raft.admin.servers import DEFAULT_REGION, parse_servers
+from rendezvous_raft.admin.servers import parse_servers
 from rendezvous_raft.admin.standalone import diagnose
 from rendezvous_raft.cli.declaration import Command, parameter
 from rendezvous_raft.cli.output import Table
@@ -22,13 +22,14 @@ from rendezvous_raft.settings.datastores import MONITOR_FILE
 class Doctor(Command):
     """Test the set-up from write to read, and report what is missing.
 
-    In standalone mode, give the URLs of the primary and its replicas, with the application's
-    database user. The command checks the rules, the marker table and the user's privileges. With
-    each installed driver, it then tests a write, a read and primary fallback, and times a
-    checkpoint.
+    Run it in the application's environment, where it needs no further package. Give the URLs of
+    the primary and its replicas, with the application's database user. The command checks the
+    rules, the marker table and the user's privileges. With each installed driver, it then tests a
+    write, a read and primary fallback, and times a checkpoint.
 
-    With a cluster, the URLs default to those in the monitors' settings. Without that file, as in
-    an application's pod, give the URLs of the primary and this region's replicas.
+    It checks a cluster too if endpoints are set, or if the rules are not standalone. The URLs then
+    default to those in the monitors' settings. Without that file, as in an application's pod, give
+    the URLs of the primary and this region's replicas.
 
     For each service of a cluster, the command also registers a branch, writes its marker on the
     primary, finds the marker on every replica, and waits until the monitors close the branch. It
@@ -75,10 +76,13 @@ class Doctor(Command):
 
     def execute(self) -> int:
         """Runs the checks, and prints their findings."""
-        is_alone = "config" not in self.given and is_standalone(
+        has_cluster = bool({"config", "endpoints"} & self.given.keys()) or not is_standalone(
             Path(self.rules), default=bool(self.urls)
         )
-        findings = self._check_standalone() if is_alone else self._check_cluster()
+        try:
+            findings = self._check_cluster() if has_cluster else self._check_standalone()
+        except ValueError as error:
+            raise OperationFailed(str(error), cause=Cause.USAGE) from None
         rows = tuple((one.result, one.subject, one.detail, one.next) for one in findings)
         table = Table(("result", "subject", "detail", "next"), rows)
         self.session.print_answer(findings, table, lines=findings, text=list(as_lines(findings)))
@@ -86,40 +90,35 @@ class Doctor(Command):
 
     def _check_standalone(self) -> list[Finding]:
         urls = (*self.primaries, *self.urls)
-        try:
-            servers = parse_servers(urls) if urls else []
-        except ValueError as error:
-            raise OperationFailed(str(error), cause=Cause.USAGE) from None
-        return diagnose(Path(self.rules), servers, self.timeout)
+        findings = diagnose(Path(self.rules), parse_servers(urls) if urls else [], self.timeout)
+        if Path(self.config).exists():
+            detail = f"the cluster of {self.config} was not checked: the application has none"
+            advice = "to check it, set RENDEZVOUS_ENDPOINTS"
+            findings.append(Finding("warning", "cluster", detail, advice))
+        return findings
 
     def _check_cluster(self) -> list[Finding]:
-        session, config = self.session, Path(self.config)
-        urls = self.urls or tuple(re.sub(r"^[^=:]+=", "", one) for one in self.primaries[:1])
-        are_assumed = not config.exists()
-        if are_assumed and ("config" in self.given or not urls):
+        config, rules = Path(self.config), Path(self.rules)
+        if not config.exists() and (
+            "config" in self.given or not (rules.exists() or self.urls or self.primaries)
+        ):
             raise OperationFailed(
                 f"there is no {config}",
                 next_step="run `rendezvous init`, or give --config or the URLs of the servers",
                 cause=Cause.USAGE,
             )
-        from rendezvous_raft.admin.doctor import assumed_watches, compare_settings, try_routes
-        from rendezvous_raft.cli.invocation import outside_click, run
-        from rendezvous_raft.cli.monitor import load_settings, usable_settings
+        # Otherwise gRPC writes lines for its own developers to standard error.
+        os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+        from rendezvous_raft.admin.doctor import Application
 
-        rules = Path(self.rules) if "rules" in self.given else None
-        try:
-            servers = parse_servers(self.urls) if self.urls else []
-            more = {}
-            if are_assumed:
-                local = parse_servers(urls, self.region or DEFAULT_REGION)
-                more["watch"] = assumed_watches(Path(self.rules), local)
-            with outside_click():
-                settings = load_settings(session, None if are_assumed else config, {}, more)
-            findings, routes = compare_settings(
-                rules, settings.watch, self.primaries, self.region, servers, are_assumed=are_assumed
-            )
-        except ValueError as error:
-            raise OperationFailed(str(error), cause=Cause.USAGE) from None
-        with outside_click(), usable_settings(session):
-            tried = run(session, lambda: try_routes(settings, routes, self.timeout), writes=False)
-        return findings + tried
+        application = Application(
+            rules=rules if "rules" in self.given else None,
+            urls=self.urls,
+            primaries=self.primaries,
+            region=self.region,
+            target=self.session,
+            timeout_s=self.timeout,
+        )
+        if config.exists():
+            return application.check_with_monitors(config, self.session.flags)
+        return application.check()

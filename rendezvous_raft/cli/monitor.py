@@ -28,6 +28,7 @@ from rendezvous_raft.cli.settings import (
     setting_option,
     show_config_option,
 )
+from rendezvous_raft.monitor.inspection import Finding
 from rendezvous_raft.monitor.runner import run_monitor
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig, load_monitor_config
 from rendezvous_raft.settings.datastores import DATASTORES, installed_datastores
@@ -182,6 +183,8 @@ def probe(ctx: click.Context, /, *, branch_id: str, config: Path | None, **flags
 
 AUDIT_HELP = """Compare the open branches with the markers in the datastore.
 
+The command names each replica that applies no changes, such as one whose replay is paused.
+
 Writers store a marker with their data, so that monitors find it. The result says for each
 branch what is wrong:
 
@@ -193,13 +196,13 @@ branch what is wrong:
                      reader has waited for the write.
 
 Markers do not name their service, so the last kind includes those of all services that share
-the datastore. The latest ones are printed.
+the datastore. The latest ones are printed, unless anything else is wrong. JSON always has them.
 """
 AUDIT_EPILOG = examples(
     "rendezvous monitor audit -c monitor.toml",
     "rendezvous monitor audit -c monitor.toml --older-than 10m -o json",
     more="Exit status 0: no branch has been open for longer than --older-than. Otherwise, or if the"
-    " datastore does not answer, the exit status is 1.",
+    " datastore does not answer or a replica has stalled, the exit status is 1.",
 )
 
 
@@ -251,10 +254,12 @@ def audit(
     )
     audits = _inspect_watches(session, settings, inspect)
     counts = _table_of(audits, *_AUDIT_COUNTS)
+    has_failed = any(one["late"] or one["problem"] for one in audits)
     branches = [
         {**one, **branch, "age": duration_text(branch["age_s"]) if branch["age_s"] else ""}
         for one in audits
         for branch in one["branches"]
+        if not (has_failed and branch["finding"] is Finding.MARKER_ONLY)
     ]
     details = _table_of(branches, "service", "region", "finding", "age", "branch_id")
     text = [*lines_with_problems(counts), *[""] * bool(branches)]
@@ -265,7 +270,7 @@ def audit(
         lines=audits,
         text=[*text, *(table_lines(details) if branches else ())],
     )
-    if any(one["late"] or one["problem"] for one in audits):
+    if has_failed:
         ctx.exit(ExitCode.FAILED)
 
 
@@ -321,7 +326,7 @@ def load_settings(
     """
     selects = config is not None and [name for name in flags if flags[name]] == ["region"]
     watch = None if selects else _single_watch(flags)
-    if not (config or watch or (more or {}).get("watch") or os.environ.get("RENDEZVOUS_WATCH")):
+    if not (config or watch or os.environ.get("RENDEZVOUS_WATCH")):
         raise click.UsageError("give --config FILE, or --service, --region and --datastore")
     shared = {**dataclasses.asdict(session.tls), "endpoints": session.endpoint_list}
     overrides = {

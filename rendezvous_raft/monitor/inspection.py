@@ -72,6 +72,8 @@ class Audit:
     """Why the datastore did not answer completely, or an empty text."""
     hint: str
     """How to read the markers that were not read, or an empty text."""
+    behind: tuple[str, ...]
+    """The endpoints that lack the marker of a late branch."""
 
 
 async def find_branch(probe: Probe, branch_id: str, locator: bytes = b"") -> ProbeResult:
@@ -122,7 +124,7 @@ async def audit(
     now_s = time.time()
     late = [one for one in opened if now_s - (_registered_at_s(one) or 0.0) >= older_than_s]
     late.sort(key=lambda one: _registered_at_s(one) or 0.0)
-    branches, problem = await _look_up(probe, late[:limit], now_s)
+    branches, problem, behind = await _look_up(probe, late[:limit], now_s)
     markers, hint = None, ""
     if isinstance(probe, ListingProbe):
         others = _OtherMarkers({one.branch_id for one in opened}, now_s - older_than_s, limit)
@@ -140,7 +142,7 @@ async def audit(
             ]
             if not is_complete:
                 hint = f"only {markers} markers were read; to read more, raise --markers-max"
-    return Audit(len(opened), len(late), markers, tuple(branches), problem, hint)
+    return Audit(len(opened), len(late), markers, tuple(branches), problem, hint, behind)
 
 
 async def _list_open(
@@ -162,9 +164,10 @@ async def _list_open(
 
 async def _look_up(
     probe: Probe, opened: Sequence[SubscriptionEvent], now_s: float
-) -> tuple[list[AuditedBranch], str]:
-    """Returns what the datastore says about open branches, and its first error."""
+) -> tuple[list[AuditedBranch], str, tuple[str, ...]]:
+    """Returns what the datastore says about open branches, its first error, and `Audit.behind`."""
     found = []
+    behind: dict[str, None] = {}
     problem = ""
     for start in range(0, len(opened), probe.batch_max):
         batch = opened[start : start + probe.batch_max]
@@ -173,6 +176,7 @@ async def _look_up(
         )
         errors = [str(report.error) for report in result.reports if report.error is not None]
         problem = problem or next(iter(errors), "")
+        behind |= dict.fromkeys(report.endpoint for report in result.reports if report.absent)
         for one in batch:
             finding = Finding.UNKNOWN
             if one.branch_id in result.visible:
@@ -181,7 +185,7 @@ async def _look_up(
                 finding = Finding.ABSENT
             age_s = _age_s(_registered_at_s(one), now_s)
             found.append(AuditedBranch(finding, BranchId(one.branch_id), age_s))
-    return found, problem
+    return found, problem, tuple(behind)
 
 
 class _OtherMarkers:

@@ -84,7 +84,6 @@ def test_a_command_says_which_extra_it_needs(missing: str, line: str, extra: str
         ("monitor run -c rendezvous-monitor.toml", "monitor,mysql,postgres"),
         ("monitor audit --config=rendezvous-monitor.toml", "monitor,mysql,postgres"),
         ("dev --monitors rendezvous-monitor.toml", "server,redis,mysql,postgres"),
-        ("doctor", "monitor,mysql,postgres"),
         ("monitor run -c missing.toml", "monitor"),
         ("init rediss://primary rediss://replica", "monitor,redis"),
     ],

@@ -101,8 +101,10 @@ def test_an_audit_finds_missing_markers_missing_closes_and_unknown_branches(
         written: "open, has marker",
         "closed": "marker only",
     }
-    table = invoke(f"{command} --older-than 0s -o table").stdout
-    assert never_written in table
+    printed = invoke(f"{command} --older-than 0s -o table")
+    assert never_written in printed.stdout
+    assert "marker only" not in printed.stdout
+    assert f"late branches have no marker on {url[8:-2]}" in printed.stderr
 
     monkeypatch.setattr("rendezvous_raft.monitor.probes.redis.SCAN_BATCH", 1)
     monkeypatch.setattr("rendezvous_raft.monitor.inspection.PROGRESS_INTERVAL_S", 0)

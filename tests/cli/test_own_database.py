@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import sys
+import sysconfig
 import tomllib
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -16,6 +17,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from click.testing import CliRunner
+from pymongo import AsyncMongoClient
 from support.waiting import until
 
 from rendezvous_raft.admin.rehearsal import report
@@ -39,6 +41,8 @@ LONG = pytest.mark.long(reason="runs `doctor` many times, and each run starts se
 RULES, MONITOR = Path("rendezvous-rules.toml"), Path("rendezvous-monitor.toml")
 PROGRAM = (sys.executable, "-m", "rendezvous_raft")
 STANDALONE = ("init", "--standalone", "--apply-schema")
+NOWHERE = ("--endpoints", "127.0.0.1:1")
+SDK_AND_DRIVER = ("grpc", "google", "typing_extensions.py", "psycopg", "psycopg_binary")
 SQL = """
 near, far = (connect(url).cursor() for url in sys.argv[1:])
 write = lambda key: near.execute("INSERT INTO posts VALUES (%s, 'x')", [key])
@@ -75,9 +79,14 @@ print(app.test_client().post("/").text)
 
 
 @pytest.fixture
-async def store(request, tmp_path, monkeypatch, unused_tcp_port):
-    monkeypatch.chdir(tmp_path)
+def no_cluster(monkeypatch, unused_tcp_port):
+    """Gives the application an endpoint at which nothing listens."""
     monkeypatch.setenv("RENDEZVOUS_ENDPOINTS", f"127.0.0.1:{unused_tcp_port}")
+
+
+@pytest.fixture
+async def store(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     # Each library costs `doctor` a process. The tests that are about libraries choose others.
     monkeypatch.setattr(report, "MAPPERS", ())
     monkeypatch.setattr(DATABASES["postgres"], "drivers", {"psycopg": "psycopg"})
@@ -208,13 +217,14 @@ async def test_each_driver_sets_up_and_checks_a_standalone_application(store, mo
         assert "URL DELETE on rendezvous_branches" in await command("doctor", *urls)
     await administer(store, comment.format("rendezvous_branches"))
     assert "lacks the comment" in await command("doctor", *owner)
-    await command("init", *owner)
+    await command("init", *owner, *NOWHERE)
     said = await command("doctor", "-c", str(MONITOR), "--timeout", "1", status=1)
     assert "lacks the comment" in said
     assert "they are standalone" in said
 
 
 @pytest.mark.parametrize("store", ["postgres", "mysql"], indirect=True)
+@pytest.mark.usefixtures("no_cluster")
 async def test_a_missing_table_or_permission_is_named(store):
     user = {"postgres": "PASSWORD", "mysql": "IDENTIFIED BY"}[store.name]
     await administer(
@@ -289,7 +299,7 @@ async def test_both_modes_check_the_rights_and_the_eviction_of_redis(store):
     primary, replica = urls_of(store)
     restricted = [url.replace("//", "//app:Zq@") for url in (primary, replica)]
     await command("init", "--standalone", primary, replica)
-    await command("init", primary, replica)
+    await command("init", primary, replica, *NOWHERE)
     cluster = ("doctor", "-c", str(MONITOR), "--timeout", "0.2", "--primary", restricted[0])
     user = ("ACL SETUSER", "app", "on", ">Zq", "~*", "+@all")
     async with connect(store.server("eu").port) as near, connect(store.server("us").port) as far:
@@ -309,13 +319,14 @@ async def test_both_modes_check_the_rights_and_the_eviction_of_redis(store):
 @pytest.mark.parametrize("store", ["redis"], indirect=True)
 async def test_both_modes_name_an_adapter_that_cannot_load(store, monkeypatch):
     await command("init", "--standalone", *urls_of(store))
-    await command("init", *urls_of(store))
+    await command("init", *urls_of(store), *NOWHERE)
     monkeypatch.setitem(versions.OLDEST, "flask", "99.0")
     for words in (urls_of(store), ("-c", str(MONITOR))):
         assert "flask\tthe adapter for version" in await faults(*words)
 
 
 @pytest.mark.parametrize("store", ["mysql"], indirect=True)
+@pytest.mark.usefixtures("no_cluster")
 async def test_no_marker_stops_a_replica_that_lacks_the_table(store):
     await command("init", "--standalone", *urls_of(store))
     await command("init", *urls_of(store))
@@ -491,6 +502,7 @@ async def test_doctor_says_what_follows_from_refused_functions(store, monkeypatc
 
 
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
+@pytest.mark.usefixtures("no_cluster")
 async def test_doctor_runs_the_same_steps_with_the_rules_of_a_cluster(store, monkeypatch):
     async def steps(*urls, timeout="5"):  # No cluster runs, and the steps need none.
         said = await command("doctor", "--timeout", timeout, *urls, status=1)
@@ -643,5 +655,91 @@ async def test_an_application_checks_a_cluster_without_the_settings_of_its_monit
         monkeypatch.setenv("RENDEZVOUS_REGION", "us")
         for urls in ((primary, replica), ("--primary", primary)):
             assert "a monitor closed the branch" in await command("doctor", *urls)
-        assert "no rule in" in await command("doctor", "redis://127.0.0.1:3", status=2)
+        assert "no rule for redis covers" in await faults("redis://127.0.0.1:3")
+        said = await command("doctor", status=1)
+        assert re.search("failed.*no marker was sent(?s:.*)ok.cluster", said), said
+        assert "warning\tother\tno monitor has subscribed to this service in us" in said
+        RULES.unlink()
         assert "the URLs of the servers" in await command("doctor", status=2)
+
+
+async def doctor_with_the_sdk_alone(*words):
+    """Runs `doctor` in a Python that finds only this package, its dependencies and a driver."""
+    if not (site := Path("site")).exists():
+        site.mkdir()
+        for name in SDK_AND_DRIVER:
+            (site / name).symlink_to(Path(sysconfig.get_path("purelib"), name))
+    paths = f"PYTHONPATH={site.absolute()}:{Path(__file__).parents[2]}"
+    return await output_of("env", paths, sys.executable, "-S", *PROGRAM[1:], "doctor", *words)
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+@pytest.mark.usefixtures("no_cluster")
+async def test_a_dead_cluster_fails_before_the_rules_use_it_and_with_the_sdk_alone(store):
+    await command(*STANDALONE, primary := urls_of(store)[0])
+    said = await doctor_with_the_sdk_alone("--timeout", "0.5", "--primary", primary)
+    (failure,) = (line for line in said.splitlines() if line.startswith("failed"))
+    assert failure.startswith("failed\tcluster\tno connection to 127.0.0.1")
+
+
+@LONG
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_the_sdk_alone_checks_the_cluster_that_an_application_has(store, monkeypatch):
+    await command("init", "--apply-schema", *(urls := urls_of(store)))
+    async with dev(monkeypatch):
+        said = await doctor_with_the_sdk_alone()
+        MONITOR.unlink()
+        said += await doctor_with_the_sdk_alone(*urls)
+        assert said.count("a monitor closed the branch") == 2, said
+        assert said.count("a read falls back to the primary [psycopg]") == 2
+        assert "failed" not in said
+        endpoints = f"{os.environ['RENDEZVOUS_ENDPOINTS']},127.0.0.1:1"
+        said = await command("doctor", "--timeout", "1", "--endpoints", endpoints, status=1)
+        assert "warning\tcluster\t127.0.0.1:1 fails" in said
+        monkeypatch.setenv("RENDEZVOUS_TIMEOUT", "soon")
+        assert "cluster\tRENDEZVOUS_TIMEOUT" in await faults()
+
+
+async def stall(store):
+    """Stops the replica, and returns its URL for a user who can only read, and the cause."""
+    url = store.probe_settings("us")["endpoints"][0]
+    if store.name == "redis":
+        async with connect(store.server("us").port) as replica:
+            await replica.replicaof("127.0.0.1", 1)
+        return url, "its link to the primary 127.0.0.1:1 is down"
+    if store.name == "mongodb":
+        async with AsyncMongoClient(url, directConnection=True) as replica:
+            await replica.admin.command("fsync", lock=True)
+        return url, "it is locked"
+    login, stop, cause = {
+        "postgres": ("PASSWORD", "SELECT pg_wal_replay_pause()", "its replay is paused"),
+        "mysql": ("IDENTIFIED BY", "STOP SLAVE SQL_THREAD", "its SQL thread is stopped"),
+    }[store.name]
+    grant = "GRANT SELECT ON rendezvous_branches TO reader"
+    await administer(store, f"CREATE USER reader {login} 'Zq'", grant)
+    await run_all(replica := store.connect("us"), stop)
+    await replica.close()
+    return f"{store.name}://reader:Zq@{url.split('@')[1]}", cause
+
+
+@pytest.mark.parametrize(
+    "store",
+    [pytest.param(one, marks=[pytest.mark.long] * (one != "postgres")) for one in DRIVERS],
+    indirect=True,
+)
+async def test_audit_and_doctor_name_a_replica_that_applies_no_changes(store, rendezvous_server):
+    primary, own = (store.probe_settings(one)["endpoints"][0] for one in store.regions)
+    audit = ("monitor", "audit", "--service", "posts", "--region", "us", "--older-than", "0s")
+    audit += ("--datastore", store.name, "--endpoints", rendezvous_server.address)
+    await store.write("harmless", b"", "closed-long-ago")
+    await store.wait_visible("us", "harmless")
+    assert "marker only" in await command(*audit, "--endpoint", own, "--endpoint", primary)
+    await command(*STANDALONE, urls_of(store)[0])
+    restricted, cause = await stall(store)
+    named = f"127.0.0.1:{urlsplit(own).port} applies no changes: {cause}"
+    for url in {own, restricted}:
+        said = await command(*audit, "--endpoint", url, status=1)
+        assert named in said
+        assert "marker only" not in said
+    said = await command("doctor", "--timeout", "0.2", *urls_of(store), status=1)
+    assert ("Link with MASTER is down" if store.name == "redis" else named) in said

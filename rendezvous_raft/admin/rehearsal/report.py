@@ -60,6 +60,8 @@ def rehearse(table: str, rule: Rule, servers: Sequence[Server], timeout_s: float
         servers: The primary, and then its replicas.
         timeout_s: Time for a marker to reach each replica.
     """
+    if not rule.trust_connection:  # Its reads rely on the monitors alone.
+        rule, servers = dataclasses.replace(rule, trust_connection=True), servers[:1]
     fields = {one.name: getattr(rule, one.name) for one in dataclasses.fields(rule) if one.init}
     urls = [one.url for one in servers]
     script = Script(INSTRUMENTORS[table][0], fields, servers[0].kind, urls, "", "", timeout_s)

@@ -20,6 +20,7 @@ from support.waiting import until
 from rendezvous_raft import AsyncClient, PermissionDenied
 from rendezvous_raft.admin.diagnosis import Diagnosis, Route, announced_names
 from rendezvous_raft.admin.findings import Finding
+from rendezvous_raft.admin.watches import Watch
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.monitor.probes.embedded import EmbeddedProbe
@@ -215,7 +216,8 @@ async def test_no_call_fails_on_the_way_from_off_to_enforce(secured, caplog):
 
 
 async def check_the_doctor(monitors_client, load, path):
-    watch = WatchConfig(service="posts", region="eu", probe={"kind": "embedded", "path": path})
+    probe = {"kind": "embedded", "path": path}
+    watch = Watch.from_settings(WatchConfig(service="posts", region="eu", probe=probe))
     route = Route(
         service="posts", regions=["eu"], tag="", watches=[watch], kind="", primary=path, rule=None
     )
