@@ -100,10 +100,10 @@ class Application:
             advice = "correct that setting; with it, the application cannot use the cluster"
             return [Finding("failed", "cluster", error.message, advice)]
         async with client:
+            announced = None
             try:
                 announced = await announced_names(client, routes, self.timeout_s)
             except RendezvousError as error:
-                announced = None
                 findings = [Finding("failed", "cluster", error.message, self._advice())]
             else:
                 findings = [*await self._try_endpoints(target), *_unwatched(others, announced)]

@@ -30,10 +30,11 @@ from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.redis import connect
 from rendezvous_raft.monitor.checkpoints import CheckpointWriter
 from rendezvous_raft.monitor.ports import ProbeError
-from rendezvous_raft.monitor.primaries import DATABASES
+from rendezvous_raft.monitor.primaries import DATABASES, connected
 from rendezvous_raft.monitor.probes.postgres import PostgresServer
 from rendezvous_raft.monitor.settings import PostgresProbeConfig
 from rendezvous_raft.settings.datastores import DATASTORES
+from rendezvous_raft.settings.servers import Server
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 LONG = pytest.mark.long(reason="runs `doctor` many times, and each run starts several programs")
@@ -415,7 +416,12 @@ async def test_a_subscriber_that_shows_its_table_needs_no_confirmation(store, wa
     await command("monitor", "schema", "--datastore", "postgres", "--apply", "--endpoint", url)
     await command(*STANDALONE, primary, url)
     await copy.run("ALTER SUBSCRIPTION s REFRESH PUBLICATION WITH (copy_data = false)")
-    await command("doctor", primary, url, "--timeout", "60")
+    assert "applies no changes" not in await command("doctor", primary, url, "--timeout", "60")
+    await copy.run("ALTER SUBSCRIPTION s DISABLE")
+    with connected(Server(kind="postgres", url=url)) as subscriber:
+        await until(subscriber.stalls)
+        assert "its subscription s is disabled" in subscriber.stalls()[0]
+    await copy.run("ALTER SUBSCRIPTION s ENABLE")
 
 
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
