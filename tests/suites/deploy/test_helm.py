@@ -448,8 +448,10 @@ def test_an_alert_fires_when_the_backups_stop(tmp_path):
         ("tls: {secretName: a, issuerRef: {name: b}}", "either this value or tls.secretName"),
         ("tls: {certManager: true, issuerRef: {name: b}}", "creates a new CA, so it excludes"),
         (
-            "{tls: {certManager: true}, replicas: 1, members: [{name: shop-0, region: local,"
-            " host: a}, {name: far-0, region: us, host: b}]}",
+            (
+                "{tls: {certManager: true}, replicas: 1, members: [{name: shop-0, region: local,"
+                " host: a}, {name: far-0, region: us, host: b}]}"
+            ),
             "would get another CA",
         ),
         ("insecure: true\nimage: {digest: abc}", "does not match pattern"),
