@@ -16,6 +16,8 @@ from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.parameters import examples
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE
+from rendezvous_raft.protocol import off_switch
+from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.datastores import MONITOR_FILE
 
 
@@ -83,6 +85,9 @@ class Doctor(Command):
             findings = self._check_cluster() if has_cluster else self._check_standalone()
         except ValueError as error:
             raise OperationFailed(str(error), cause=Cause.USAGE) from None
+        if inputs.is_switched_on(off_switch.VARIABLE, os.environ):
+            detail = f"{off_switch.VARIABLE} turns Rendezvous off, so nothing is protected"
+            findings.append(Finding("warning", "application", detail, "unset it, and restart"))
         rows = tuple((one.result, one.subject, one.detail, one.next) for one in findings)
         table = Table(("result", "subject", "detail", "next"), rows)
         self.session.print_answer(findings, table, lines=findings, text=list(as_lines(findings)))
