@@ -160,6 +160,7 @@ async def test_closes_of_several_runs_in_turn_keep_the_runs_and_their_outcomes(s
 
 @pytest.mark.parametrize("services", [("post",), ("post", "media"), ("post", "post")])
 async def test_subscribers_get_the_same_events_with_and_without_runs(stream, services, monkeypatch):
+    # semantics: U1.6
     monkeypatch.setattr("rendezvous_raft.node.subscriptions.PART_LEN_MAX", 5)
     later, events = [f"s{number:02}" for number in range(12)], {}
 
