@@ -202,8 +202,7 @@ class _Parts:
     def __init__(self, state: State) -> None:
         self.revision = state.revision
         self.time_ms = state.time_ms
-        # Upgrade from 0.11.0: its members cannot read the row of a run.
-        self.has_run_rows = state.version >= RUNS_VERSION
+        self.version = state.version
         self.counters: Row = [
             "counters",
             state.version,
@@ -307,7 +306,10 @@ def _framed(parts: _Parts, changed: _Changed) -> Iterator[Row]:
     hasher = hashlib.sha256()
     count = 0
     head: Row = ["head", FORMAT_VERSION, parts.revision, parts.time_ms]
-    for row in itertools.chain((head,), _content(parts, changed, in_runs=parts.has_run_rows)):
+    # Upgrade from 0.11.0: its members cannot read the row of a run.
+    for row in itertools.chain(
+        (head,), _content(parts, changed, in_runs=parts.version >= RUNS_VERSION)
+    ):
         hasher.update(_bytes_of(row))
         count += 1
         yield row

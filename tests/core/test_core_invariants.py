@@ -94,7 +94,7 @@ def queue(state: State) -> None:
 def queue_order(state: State) -> None:
     queue, branch = state.queues[Service("post")], state.branches[B1]
     queue.remove(branch)
-    queue.add(branch)
+    queue.add([branch])
 
 
 def counts(state: State) -> None:

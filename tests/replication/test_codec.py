@@ -192,7 +192,7 @@ def test_an_entry_that_is_cut_off_is_found(carried: list[c.Command], data: st.Da
         (msgpack.packb([1, b"o"]), "not an entry"),
         (msgpack.packb(7), "not an entry"),
         (msgpack.packb([1, b"o", 1]) + b"\x93\x01", "cut off"),
-        (msgpack.packb([1, b"o", 1]) + msgpack.packb([9, "barrier", b"c"]), "unknown command v9"),
+        (msgpack.packb([1, b"o", 1]) + msgpack.packb([99, "barrier", b"c"]), "unknown command v99"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([[], "barrier", b"c"]), "unknown command v"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([2, "barrier", b"c"]), "unknown kind"),
         (
@@ -204,7 +204,7 @@ def test_an_entry_that_is_cut_off_is_found(carried: list[c.Command], data: st.Da
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "barrier", "c"]), "unknown kind"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "pulse", b"c", 1, 2]), "fields"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "pulse", b"c", True]), "fields"),
-        (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "activate", b"c", 9]), "not supported"),
+        (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "activate", b"c", 99]), "not supported"),
     ],
 )
 def test_an_unknown_entry_says_what_is_unknown(encoded: bytes, reason: str) -> None:

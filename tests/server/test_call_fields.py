@@ -76,8 +76,9 @@ def spy(monkeypatch):
 
 def test_the_sdk_the_protos_and_the_core_have_the_same_fields():
     assert {*names_of(BranchSpec)} == {*names_of(pb.BranchSpec)} == {"branch_id", *SENT_FIELDS}
-    # The request of a close only selects the shard.
-    assert {*names_of(CloseSpec)} == {*names_of(pb.CloseSpec)} == {"request_id", *names_of(Close)}
+    # The request of a close only selects the shard, and `by_hand` becomes the command's caller.
+    of_close = {"request_id", "by_hand", *names_of(Close)}
+    assert {*names_of(CloseSpec)} == {*names_of(pb.CloseSpec)} == of_close
     assert {*names_of(ScopeDescription)} == {*names_of(types_pb2.Scope)} == {*names_of(Scope)}
 
 

@@ -29,8 +29,8 @@ def test_only_the_default_registers_a_private_write_at_once(options, monkeypatch
 async def test_calls_share_a_command_but_are_recorded_and_fail_alone(
     rendezvous_server, monkeypatch
 ):
-    client, series, read = rendezvous_server.async_client(), [], Series.registration
-    monkeypatch.setattr(Series, "registration", lambda *given: series.append(given) or read(*given))
+    client, series, read = rendezvous_server.async_client(), [], Series.item
+    monkeypatch.setattr(Series, "item", lambda *given: series.append(given) or read(*given))
 
     async def register(names):
         calls = (client.register_branch("s", request_id=one, branch_id=one) for one in names)

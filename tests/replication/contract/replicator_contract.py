@@ -32,7 +32,7 @@ from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.types import BranchId, RequestId, Revision, Role, Service
 
 IDS = RandomIds()
-UNKNOWN_ENTRY = encode_entry(b"other", 1, [b"\x93\x09\xa7barrier\xc4\x01c"])
+UNKNOWN_ENTRY = encode_entry(b"other", 1, [b"\x93\x63\xa7barrier\xc4\x01c"])
 """An entry with a barrier of command version 9."""
 
 
@@ -243,7 +243,7 @@ class ReplicatorContract:
         assert isinstance(error, errors.InternalError | errors.OutcomeUnknown | errors.NotReady)
         status = engines.any.status
         await until(lambda: status().halted is not None or status().leader is None, "the end")
-        assert status().halted == "unknown command v9" or not led
+        assert status().halted == "unknown command v99" or not led
         assert list(engines.any.machine.state.requests) == ["before"]
         for call in (
             engines.any.propose(request("later"), deadline_s=briefly_s()),
@@ -251,7 +251,7 @@ class ReplicatorContract:
         ):
             error = await failure_of(call)
             assert isinstance(error, errors.NotReady if led else errors.Unavailable)
-            assert not led or "unknown command v9" in error.message
+            assert not led or "unknown command v99" in error.message
 
     @pytest.mark.parametrize("turns", [0, 1, 2, 3])
     async def test_a_cancelled_proposal_disturbs_nobody(self, engines: Engines, turns: int) -> None:

@@ -304,7 +304,7 @@ async def test_an_entry_that_nobody_understands_halts_all_of_them(cluster: RaftC
     # Halting cuts the links, so who has not learned of the commit may stay without a leader.
     await until(lambda: leader.status().halted is not None, "the leader has halted")
     assert all(
-        engine.status().halted in (None, "unknown command v9")
+        engine.status().halted in (None, "unknown command v99")
         and engine.machine.revision == leader.machine.revision
         for engine in engines
     )

@@ -307,7 +307,7 @@ class Judge:
             "subscribers": sum(node._subscriptions.counts().values()) == len(subscriptions)
             or life.drained
             or any(call.gate is not None for call in subscriptions),
-            "early releases": sum(early._counts.values()) == len(closes),
+            "early releases": sum(one.total() for one in early._counts.values()) == len(closes),
             "waits for a registration": not node._awaited_branches._futures or bool(patient),
         }
         for what, fits in found.items():

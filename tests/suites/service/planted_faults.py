@@ -127,8 +127,8 @@ def early_release_stays(patch: pytest.MonkeyPatch) -> None:
 def early_release_covers_every_region(patch: pytest.MonkeyPatch) -> None:
     """Releases waits of every region when a node receives a close for one (R6)."""
 
-    def covers(self: Any, branch_id: str, region: str) -> bool:
-        return any(branch_id == closing for closing, _ in self._counts)
+    def covers(self: Any, branch: Any, region: str) -> bool:
+        return any(branch.branch_id in closing for closing in self._counts.values())
 
     patch.setattr(EarlyReleases, "covers", covers)
 
