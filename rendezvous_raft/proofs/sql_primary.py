@@ -13,7 +13,8 @@ a logical replica needs care there.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum, auto
 
@@ -115,6 +116,40 @@ async def require_primary(server: SqlServer, change: Change, *, is_named: bool =
         feeds_nobody=feeds_nobody,
         was_left=feeds_nobody and _is_set(facts, "Slave_connections"),
     )
+
+
+async def require_same_history(
+    primary: Primary,
+    reader: Callable[[], Awaitable[SqlServer]],
+    lacks: Callable[[Sequence[str]], Awaitable[bool]],
+    *,
+    name: str,
+    is_other: bool = True,
+) -> None:
+    """Raises `NotPrimary` if a reader's server shows that a primary is not its source.
+
+    Call it before a checkpoint that is a row, if the replication proof has failed.
+
+    Args:
+        primary: What `require_primary` has returned.
+        reader: Returns the reader's server.
+        lacks: Returns whether the primary lacks one of some markers.
+        name: Stands for the reader's server in messages.
+        is_other: False if both are the same server.
+    """
+    if primary.feeds_nobody:
+        raise NotPrimary("no replica is connected to it")
+    newest: list[str] = []
+    was_promoted = False
+    with suppress(Exception):  # tidy: allow swallowing: it is a replica, or has no markers
+        server = await reader()
+        newest = (await server.recent_markers())[:1]
+        if server.is_mysql and is_other:
+            was_promoted = (await require_primary(server, Change.CHECKPOINT)).was_promoted
+    if was_promoted:
+        raise NotPrimary(f"{name} has stopped replicating it")
+    if await lacks(newest):
+        raise NotPrimary(f"it lacks writes that {name} has")
 
 
 async def refuse_abandoned(server: SqlServer, primary: Primary) -> None:

@@ -30,6 +30,12 @@ NAMES_MAX = 256
 """How many names a process caches, because each write needs one."""
 RECENT_MARKERS = 100
 """How many of the newest markers show who writes to a server at present."""
+# Aurora's readers set only the second variable.
+MYSQL_READ_ONLY = (
+    "IF(CONCAT(@@global.read_only) IN ('0', 'OFF') AND NOT @@innodb_read_only, '0', '1')"
+)
+POSTGRES_READ_ONLY = "pg_is_in_recovery()::int::text"
+"""Both columns are "0" on a server that takes writes."""
 
 _is_generated = re.compile(rf"{limits.ID_ALPHABET}+{limits.GENERATED_ID}").fullmatch
 _NAME_IN_POSTGRES = (

@@ -40,8 +40,8 @@ from rendezvous_raft.instrument.redis.primary_pool import (
     PrimaryPool,
     PrimaryPools,
 )
-from rendezvous_raft.instrument.redis.server_role import Role
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.proofs.redis_role import Role
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open

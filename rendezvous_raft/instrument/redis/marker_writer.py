@@ -23,7 +23,7 @@ from rendezvous_raft.instrument.redis import markers as redis_markers
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection, CommandAppender
 from rendezvous_raft.instrument.redis.commands import Command, CommandEffects
 from rendezvous_raft.instrument.redis.primary_history import history_of, origin_command
-from rendezvous_raft.instrument.redis.server_role import Role
+from rendezvous_raft.instrument.redis.server_role import role_of
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
 from rendezvous_raft.protocol import counters
@@ -169,7 +169,7 @@ async def _mark_on_new_connection(pool: Any, identity: str, steps: list[_Step]) 
     borrowed = BorrowedConnection(connection)
     try:
         await resolved(connection.connect())
-        if identity and (await Role.ask(borrowed)).identity(borrowed.database) != identity:
+        if identity and (await role_of(borrowed)).identity(borrowed.database) != identity:
             raise redis.RedisError("the primary has changed, and may have lost the write")
         await _mark(borrowed, steps)
     finally:

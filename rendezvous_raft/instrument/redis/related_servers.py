@@ -25,9 +25,10 @@ import redis
 from rendezvous_raft.instrument.encryption import WeakerEncryption
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.checkpoint_writer import address_of, connect
-from rendezvous_raft.instrument.redis.server_role import Role
+from rendezvous_raft.instrument.redis.server_role import role_of
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.rule_types.redis import covers_related
+from rendezvous_raft.proofs.redis_role import Role
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX, REFUSAL_S
 from rendezvous_raft.tracking.sync_async import run_now
@@ -153,7 +154,7 @@ def is_related(rule: Rule, url: str) -> bool:
     except (redis.RedisError, WeakerEncryption):
         return False
     steps = RelatedServers().examine(
-        borrowed, [rule], lambda: Role.ask(borrowed), [pool], is_async=False
+        borrowed, [rule], lambda: role_of(borrowed), [pool], is_async=False
     )
     try:
         return run_now(steps) is not None

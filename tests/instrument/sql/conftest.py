@@ -32,12 +32,12 @@ def rig(servers, request, tmp_path):
 @pytest.fixture
 def without_positions(monkeypatch):
     """A stand-in for a server whose positions prove nothing, such as Aurora."""
-    from rendezvous_raft.instrument.sql.language import catalog
-    from rendezvous_raft.instrument.sql.language.wal_positions import Feeds
+    from rendezvous_raft.proofs import gtids
+    from rendezvous_raft.proofs.wal_positions import Feeds
 
     monkeypatch.setattr(Feeds, "note_search", lambda *_: None)
-    monkeypatch.setattr(catalog, "MARIADB", None)
-    monkeypatch.setattr(catalog, "MYSQL", None)
+    monkeypatch.setattr(gtids, "MARIADB", None)
+    monkeypatch.setattr(gtids, "MYSQL", None)
 
 
 @pytest.fixture

@@ -38,7 +38,6 @@ from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.adapters import django_databases as django_adapter
-from rendezvous_raft.instrument.sql.connection import replication_proof
 from rendezvous_raft.instrument.sql.fallback import attempt as fallback_attempt
 from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
@@ -46,6 +45,7 @@ from rendezvous_raft.instrument.sql.fallback import slow_query_checks
 from rendezvous_raft.instrument.sql.language import catalog
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_connection, primary_pool, session_settings
+from rendezvous_raft.proofs import sql_replication
 from rendezvous_raft.tracking.reads import read_wait
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.writes.write import recent_writes
@@ -230,7 +230,7 @@ def test_the_wait_of_each_driver_gets_one_span_that_names_the_replica(rig):
 @pytest.fixture
 def timeless(monkeypatch):
     """Lets nothing expire, so that counts do not depend on the speed of the machine."""
-    monkeypatch.setattr(replication_proof, "SHARED_S", 240.0)
+    monkeypatch.setattr(sql_replication, "SHARED_S", 240.0)
     monkeypatch.setattr(read_wait, "LAGGING_S", 240.0)
     monkeypatch.setattr(fallback_attempt, "TRANSACTION_S_MAX", 240.0)
     monkeypatch.setattr(pool_policy, "GAP_S", 240.0)
@@ -318,7 +318,7 @@ def test_a_request_that_needs_a_new_connection_to_mysql_adds_five_statements(
     proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := [])), application()
     plain = {"ssl_disabled": True}
     writer, reader = (app.add(url, options=plain) for url in (proxy.url, rig.servers.urls["us"]))
-    monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
+    monkeypatch.setattr(sql_replication, "SHARED_S", 0.0)
     reader("SET time_zone = '+09:00', max_join_size = 1000000, sql_big_selects = 1")
     for _ in range(2):  # The first request finds out which settings differ.
         primary_pool.shared_pool().close_idle()
@@ -338,7 +338,7 @@ def test_a_request_that_needs_a_new_connection_to_postgres_adds_three_statements
     """They admit the connection, copy the settings, and check that the server is the primary."""
     proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := [])), application()
     writer, reader = app.add(proxy.url), app.add(rig.servers.urls["us"])
-    monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
+    monkeypatch.setattr(sql_replication, "SHARED_S", 0.0)
     for _ in range(2):  # The first request also looks for the primary.
         primary_pool.shared_pool().close_idle()
         with request() as counts:
@@ -750,7 +750,7 @@ def test_no_read_goes_unencrypted_to_a_primary_whose_settings_forbid_it(rig, app
 def test_a_read_tries_no_other_server_while_it_knows_the_primary(rig, application, monkeypatch):
     other, app = rig.enter_context(Proxy(rig.servers.urls["us"])), application()
     _, writer, reader = map(app.add, [other.url, *rig.servers.urls.values()])
-    monkeypatch.setattr(replication_proof, "PROOF_S", 240.0)
+    monkeypatch.setattr(sql_replication, "PROOF_S", 240.0)
     monkeypatch.setattr(fallback_attempt, "QUEUE_S", 0.0)
     with request() as counts:
         writer(BUMP), reader(READ)

@@ -41,10 +41,10 @@ from rendezvous_raft.instrument import checkpoint, fresh
 from rendezvous_raft.instrument.sql import checkpoint_writer
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.sql.adapters.pymysql import PymysqlLink
-from rendezvous_raft.instrument.sql.connection import replication_proof
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.language import catalog
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
+from rendezvous_raft.proofs import sql_replication
 from rendezvous_raft.system import once
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.read_source import NoCheckpoint
@@ -63,8 +63,8 @@ def start(rig, monkeypatch):
     """Returns a function that instruments with a rule like that of `init`, and gives the `add`."""
     monkeypatch.setattr(fallback_read, "ATTEMPT_S_MIN", 60.0)
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
-    monkeypatch.setattr(replication_proof, "SHARED_S", 0.0)
-    monkeypatch.setattr(replication_proof, "PROOF_S", 0.0)
+    monkeypatch.setattr(sql_replication, "SHARED_S", 0.0)
+    monkeypatch.setattr(sql_replication, "PROOF_S", 0.0)
     rig.sql(ORIGIN, INSERT)
     rig.servers.replicate()
 
@@ -85,7 +85,7 @@ def visit(writer, reader):
 @pytest.fixture
 def hidden(rig, monkeypatch):
     """Hides the replication, as Aurora does. MariaDB then shows as little as Oracle's MySQL."""
-    replace_constant(monkeypatch, replication_proof, "Slaves_running", "SHOW STATUS LIKE 'nothing'")
+    replace_constant(monkeypatch, sql_replication, "Slaves_running", "SHOW STATUS LIKE 'nothing'")
     if not rig.servers.is_mysql:
         rig.sql(f"REVOKE EXECUTE ON {POSITIONS} FROM PUBLIC")
         rig.callback(rig.sql, f"GRANT EXECUTE ON {POSITIONS} TO PUBLIC")

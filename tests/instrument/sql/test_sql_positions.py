@@ -15,8 +15,8 @@ from support.waiting import until_sync
 
 from rendezvous_raft.instrument import fresh, suppress
 from rendezvous_raft.instrument.sql import checkpoint_writer
-from rendezvous_raft.instrument.sql.connection.replication_proof import StandbyProof
-from rendezvous_raft.instrument.sql.language.wal_positions import LISTED_MAX
+from rendezvous_raft.proofs.sql_replication import StandbyProof
+from rendezvous_raft.proofs.wal_positions import LISTED_MAX
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -9,7 +9,7 @@ import pytest
 from rendezvous_raft import InvalidArgument
 from rendezvous_raft.instrument.sql import SqlRule
 from rendezvous_raft.instrument.sql.connection import known_primaries
-from rendezvous_raft.instrument.sql.connection.replication_proof import (
+from rendezvous_raft.proofs.sql_replication import (
     PROOF_S,
     SHARED_S,
     NotItsPrimary,

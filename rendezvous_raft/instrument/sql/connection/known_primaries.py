@@ -29,8 +29,8 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection import login_factories, server_logins
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, RepeatedCall, Target
-from rendezvous_raft.instrument.sql.connection.replication_proof import StandbyProof
-from rendezvous_raft.instrument.sql.language.wal_positions import Feeds
+from rendezvous_raft.proofs.sql_replication import StandbyProof
+from rendezvous_raft.proofs.wal_positions import Feeds
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.read_source import SeenMarkers
@@ -76,6 +76,8 @@ class KnownPrimaries:
     """For each replica: whether it can reach the positions of its primary."""
     feeds: defaultdict[Address, Feeds] = field(default_factory=lambda: defaultdict(Feeds))
     """For each standby of PostgreSQL: the connections on which those positions count."""
+    feed_pauses: defaultdict[Address, Backoff] = field(default_factory=lambda: defaultdict(Backoff))
+    """The pause between the attempts to prove a feed that a waiting read has met."""
     independent_until_s: dict[str, float] = field(default_factory=dict)
     """For the identity of each MySQL server: until when the server is known to follow no other.
     That knowledge halves the round trips of a fresh read on a primary."""
@@ -127,7 +129,8 @@ class KnownPrimaries:
     def limit_memory(self) -> None:
         """Forgets the findings of a process that has examined very many servers."""
         until_s = self.independent_until_s, self.uncontested_until_s
-        for known in (self.chosen, self.proven, self.has_positions, self.feeds, *until_s):
+        feeds = self.feeds, self.feed_pauses
+        for known in (self.chosen, self.proven, self.has_positions, *feeds, *until_s):
             if len(known) >= SERVERS_MAX:
                 known.clear()
 

@@ -33,7 +33,6 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import Link
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.language.catalog import Catalog
-from rendezvous_raft.instrument.sql.language.dialects import batches, is_plain
 from rendezvous_raft.proofs.sql_primary import (
     Change,
     NotPrimary,
@@ -41,6 +40,7 @@ from rendezvous_raft.proofs.sql_primary import (
     require_primary,
 )
 from rendezvous_raft.proofs.sql_server import SqlServer
+from rendezvous_raft.proofs.sql_text import batches, is_plain
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.blocks import suppress

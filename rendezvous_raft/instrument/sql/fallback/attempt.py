@@ -37,13 +37,13 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
 )
 from rendezvous_raft.instrument.sql.connection.known_primaries import Route
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, RepeatedCall, Target
-from rendezvous_raft.instrument.sql.connection.replication_proof import ProofResult, Replica
 from rendezvous_raft.instrument.sql.language.statements import Statement
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, is_full
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.instrument.sql.pool.primary_pool import Wanted, shared_pool
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer, SessionSettings
+from rendezvous_raft.proofs.sql_replication import ProofResult, Replica
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
 from rendezvous_raft.tracking.blocks import suppress

@@ -32,13 +32,14 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
 )
 from rendezvous_raft.instrument.sql.connection.known_primaries import Route
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, RepeatedCall, Target
-from rendezvous_raft.instrument.sql.connection.replication_proof import Replica
 from rendezvous_raft.instrument.sql.fallback.attempt import Attempt, warn_of_wait
 from rendezvous_raft.instrument.sql.language.statements import Statement
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
 from rendezvous_raft.instrument.sql.pool import session_settings
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer, SessionSettings
+from rendezvous_raft.proofs import sql_replication
+from rendezvous_raft.proofs.sql_replication import Replica
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 
@@ -149,7 +150,7 @@ class PrimarySearch:
                 if has_time and (primary := await attempt.connect(address, route)):
                     self.chosen = attempt, route, primary
                     return
-                if route.is_open(request) and began_s < route.chosen_s + replication_proof.PROOF_S:
+                if route.is_open(request) and began_s < route.chosen_s + sql_replication.PROOF_S:
                     break  # This is the primary, and its connections are only busy.
         if left_s <= 0 or not open_routes:
             warn_of_wait(self._reader, "; ".join(one.cause for one in routes.values() if one.cause))
@@ -212,7 +213,7 @@ class PrimarySearch:
         if (known := _findings.get(peer)) and known.request() is request and now_s < known.until_s:
             return known, None
         replica = await replication_proof.as_replica(self._reader.internal, rule)
-        until_s = now_s + replication_proof.SHARED_S
+        until_s = now_s + sql_replication.SHARED_S
         _findings[peer] = _ReplicaFindings(ref(request), until_s, replica and replica.identity)
         return _findings[peer], replica
 

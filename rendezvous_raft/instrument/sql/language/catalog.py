@@ -15,23 +15,18 @@ may be deleted.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
 
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.server_clock import ServerClock
-from rendezvous_raft.instrument.sql.language.dialects import (
-    COMMIT_ORDER,
-    ISOLATION,
-    Dialect,
-    batches,
-    is_plain,
-    literals,
-)
-from rendezvous_raft.instrument.sql.language.gtids import MARIADB, MYSQL, Gtids
+from rendezvous_raft.instrument.sql.language.dialects import COMMIT_ORDER, ISOLATION, Dialect
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
+from rendezvous_raft.proofs.gtids import Gtids, gtids_of, is_galera
+from rendezvous_raft.proofs.sql_replication import Ask
+from rendezvous_raft.proofs.sql_text import batches, is_plain, literals
 from rendezvous_raft.system import clock
 
 FRESH_S = 60.0
@@ -47,8 +42,6 @@ cannot stall a huge generated statement. With more names, all rules cover the st
 _is_whole = attrgetter("is_whole")
 
 Rows = Sequence[Sequence[str]]
-Ask = Callable[[str], Awaitable[Rows | None]]
-"""Runs a query. Returns None if the server cannot answer it now."""
 _Names = dict[str, tuple[Sequence[str], str]]
 """For each word, the tables of that name, and letters for its hidden effects. `r`: using it reads
 other tables. `c`: changing it changes other tables. `w`: calling it writes. `x`: calling it may run
@@ -183,12 +176,12 @@ class Catalog:
                     schemas=tuple(row[-1] for row in rows if row[-1]),
                     with_horizon=tuple(row[-1] for row in rows if row[-2] == "1"),
                     is_subscriber=is_subscriber,
-                    is_galera=_is_galera(values),
+                    is_galera=is_galera(values),
                     is_unordered_group=_is_unordered_group(values),
                     is_ordered=not is_subscriber and COMMIT_ORDER not in values,
                     may_mark=any(row[-3] == "1" for row in rows),
                     has_triggers=any(row[-4] == "1" for row in rows),
-                    gtids=_gtids(values),
+                    gtids=gtids_of(values),
                     clock=ServerClock(int(float(now_s) * 1_000)),
                 )
                 break
@@ -281,22 +274,6 @@ class Catalog:
                     for schema, table in rows
                 )
         return known.get(patterns, True)
-
-
-def _is_galera(variables: Mapping[str, str]) -> bool:
-    """Returns whether Galera is on. The provider decides if the server lists no `wsrep_on`."""
-    has_provider = variables.get("wsrep_provider", "").lower() not in {"", "none"}
-    return has_provider and variables.get("wsrep_on") != "OFF"
-
-
-def _gtids(variables: Mapping[str, str]) -> Gtids | None:
-    """Returns None for Aurora, Galera and groups, whose members do not follow a binary log."""
-    shares_storage = "aurora_version" in variables or variables.get("innodb_read_only") == "ON"
-    if shares_storage or _is_galera(variables) or variables.get("group_replication_group_name"):
-        return None
-    if "gtid_strict_mode" in variables:
-        return MARIADB
-    return MYSQL if variables.get("gtid_mode") == "ON" else None
 
 
 def _is_unordered_group(variables: Mapping[str, str]) -> bool:

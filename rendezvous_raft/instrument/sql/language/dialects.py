@@ -14,10 +14,12 @@ their markers, which can therefore be deleted.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 
+from rendezvous_raft.proofs import gtids
+from rendezvous_raft.proofs.sql_server import MYSQL_READ_ONLY, POSTGRES_READ_ONLY
+from rendezvous_raft.proofs.sql_text import literals
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import GENERATED_ID
 from rendezvous_raft.protocol.markers import (
@@ -28,39 +30,11 @@ from rendezvous_raft.protocol.markers import (
     record_prefix,
 )
 
-BATCH_CHARACTERS_MAX = 4_000
-"""The length of a list of literals. A statement has the list up to three times, and must stay below
-the 16 KB at which RDS Proxy pins the application's connection."""
 SAVEPOINT = "SAVEPOINT rendezvous"
 READ_ONLY = {"25006", 1290, 1792, 1836}
 """The errors of a server or a transaction that accepts no writes."""
 NOT_NULL, SEVERAL_ROWS = 1048, 1242
 """The errors of `Dialect.empty_insert` in MySQL."""
-
-is_plain = re.compile(r"[\w$.:/@~=+ -]*", re.ASCII).fullmatch
-"""Whether a text needs no escapes, in any encoding, mode or style of parameters."""
-
-
-def literals(values: Iterable[str], separator: str = ", ") -> str:
-    """Returns a list of literals. Raises ValueError for a text that is not plain."""
-    values = tuple(values)
-    if not all(map(is_plain, values)):
-        raise ValueError(f"not plain names: {values!r:.200}")
-    return separator.join(map("'{}'".format, values))
-
-
-def batches(values: Iterable[str]) -> Iterator[list[str]]:
-    """Yields the values in groups that fit into one statement."""
-    batch: list[str] = []
-    length = 0
-    for value in values:
-        if batch and length + len(value) > BATCH_CHARACTERS_MAX:
-            yield batch
-            batch, length = [], 0
-        batch.append(value)
-        length += len(value) + len("(''), ")
-    if batch:
-        yield batch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,7 +101,7 @@ class Dialect:
         """
         row = "SELECT '' WHERE false"
         if self.is_mysql:
-            row = f"VALUES ((SELECT NULL UNION SELECT NULLIF({_MYSQL_READ_ONLY}, '0')))"
+            row = f"VALUES ((SELECT NULL UNION SELECT NULLIF({MYSQL_READ_ONLY}, '0')))"
         return f"INSERT INTO {self.table(schema)} (branch_id) {row}"
 
     def marker_query(self, schema: str, branch_ids: Iterable[str], *, is_ordered: bool) -> str:
@@ -205,7 +179,7 @@ POSTGRES = Dialect(
     facts=tuple(_POSTGRES_FACTS.format(origin=origin) for origin in (_POSTGRES_ORIGIN, "''")),
     variables="",
     isolation="SHOW transaction_isolation",
-    is_read_only="SELECT pg_is_in_recovery()::int::text",
+    is_read_only="SELECT " + POSTGRES_READ_ONLY,
     backend="pg_backend_pid()::text",
     identify="SELECT pg_backend_pid()::text, CASE current_setting('transaction_read_only')"
     " WHEN 'on' THEN ''"
@@ -253,21 +227,10 @@ ISOLATION = ("transaction_isolation", "tx_isolation")
 COMMIT_ORDER = "replica_preserve_commit_order"
 """A server with this variable can commit the transactions of its primary in another order."""
 _MULTI_PRIMARY = (
-    "wsrep_on",
-    "wsrep_provider",
     "group_replication_single_primary_mode",
     "group_replication_consistency",
 )
 """The variables that show whether other servers take writes for the same data."""
-_OF_GTIDS = (
-    *("gtid_mode", "gtid_strict_mode"),
-    *("aurora_version", "innodb_read_only", "group_replication_group_name"),
-)
-"""The variables that show which GTIDs a server has, and whether they prove what it has applied."""
-# Aurora's readers set only the second variable.
-_MYSQL_READ_ONLY = (
-    "IF(CONCAT(@@global.read_only) IN ('0', 'OFF') AND NOT @@innodb_read_only, '0', '1')"
-)
 _MAY_SEE_TRIGGERS = "privilege_type = 'TRIGGER' AND REPLACE(grantee, '''', '') = CURRENT_USER()"
 
 MYSQL = Dialect(
@@ -280,7 +243,7 @@ MYSQL = Dialect(
     facts=(
         f"""
 SELECT '', CONCAT(@@hostname, ':', @@server_id), '',
-  {_MYSQL_READ_ONLY}, CONCAT(UNIX_TIMESTAMP()), '0', '0',
+  {MYSQL_READ_ONLY}, CONCAT(UNIX_TIMESTAMP()), '0', '0',
   IF(EXISTS (SELECT 1 FROM information_schema.columns
     WHERE table_name = '{MARKER_TABLE}' AND LOCATE('insert', privileges)), '1', '0'),
   IF(t.table_comment = '{HORIZON_COMMENT}', '1', '0'), COALESCE(t.table_schema, '')
@@ -290,12 +253,12 @@ FROM (SELECT 1) one LEFT JOIN (
 ) t ON TRUE""",
     ),
     variables="SHOW GLOBAL VARIABLES WHERE Variable_name IN"
-    f" ({literals([*ISOLATION, COMMIT_ORDER, *_MULTI_PRIMARY, *_OF_GTIDS])})",
+    f" ({literals([*ISOLATION, COMMIT_ORDER, *_MULTI_PRIMARY, *gtids.VARIABLES])})",
     isolation=f"SHOW SESSION VARIABLES WHERE Variable_name IN ({literals(ISOLATION)})",
-    is_read_only="SELECT " + _MYSQL_READ_ONLY,
+    is_read_only="SELECT " + MYSQL_READ_ONLY,
     backend="CONCAT(CONNECTION_ID())",
     # The upper bits of UUID_SHORT() are the time at which the server started.
-    identify=f"SELECT CONCAT(CONNECTION_ID()), IF({_MYSQL_READ_ONLY} = '1', '',"
+    identify=f"SELECT CONCAT(CONNECTION_ID()), IF({MYSQL_READ_ONLY} = '1', '',"
     " CONCAT_WS(':', @@hostname, @@port, @@server_id, UUID_SHORT() >> 24, DATABASE()))",
     # InnoDB gives this time in the zone of the machine, whatever that of the session is.
     oldest_transaction="SELECT COALESCE(CONCAT(UNIX_TIMESTAMP("

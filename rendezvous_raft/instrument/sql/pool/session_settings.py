@@ -27,7 +27,6 @@ from weakref import WeakKeyDictionary
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import UnsuitableFactory
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, Rows
-from rendezvous_raft.instrument.sql.language.dialects import literals
 from rendezvous_raft.instrument.sql.language.statements import HIDDEN, Statement
 from rendezvous_raft.instrument.sql.pool import mysql_view_functions
 from rendezvous_raft.instrument.sql.pool.connection_budget import POSTGRES_USAGE, mysql_usage
@@ -35,6 +34,7 @@ from rendezvous_raft.instrument.sql.pool.primary_connection import (
     POSTGRES_IDENTIFY,
     PrimaryConnection,
 )
+from rendezvous_raft.proofs.sql_text import literals
 from rendezvous_raft.system import clock
 
 _NOT_SHOWN = "the server does not show its settings"

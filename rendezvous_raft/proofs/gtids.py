@@ -15,8 +15,14 @@ out beforehand, and the checkpoint is then a row.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
+
+VARIABLES = (
+    *("gtid_mode", "gtid_strict_mode", "wsrep_on", "wsrep_provider"),
+    *("aurora_version", "innodb_read_only", "group_replication_group_name"),
+)
+"""The variables that show which GTIDs a server has, and whether they prove what it has applied."""
 
 _Intervals = list[tuple[int, int]]
 
@@ -50,6 +56,25 @@ class Gtids(NamedTuple):
     """Gets the positions of a replica and of a primary."""
     is_behind: Callable[[Position, Position], bool]
     """Returns whether the replica only needs time to reach the primary, which was asked later."""
+
+
+def is_galera(variables: Mapping[str, str]) -> bool:
+    """Returns whether Galera is on. The provider decides if the server lists no `wsrep_on`."""
+    has_provider = variables.get("wsrep_provider", "").lower() not in {"", "none"}
+    return has_provider and variables.get("wsrep_on") != "OFF"
+
+
+def gtids_of(variables: Mapping[str, str]) -> Gtids | None:
+    """Returns the kind of GTIDs of a server with these `VARIABLES`.
+
+    Returns None for Aurora, Galera and groups, whose members do not follow a binary log.
+    """
+    shares_storage = "aurora_version" in variables or variables.get("innodb_read_only") == "ON"
+    if shares_storage or is_galera(variables) or variables.get("group_replication_group_name"):
+        return None
+    if "gtid_strict_mode" in variables:
+        return MARIADB
+    return MYSQL if variables.get("gtid_mode") == "ON" else None
 
 
 def _domains(position: Position) -> dict[str, tuple[str, int]]:

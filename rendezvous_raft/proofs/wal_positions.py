@@ -16,21 +16,18 @@ replication's processes ends it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
-
-from rendezvous_raft.tracking.backoff import Backoff
-from rendezvous_raft.tracking.checkpoints import positions
 
 LISTED_MAX = 256
 """The most transactions that a server is asked about. After more, only the log position counts."""
 FEEDS_MAX = 64
 """Bounds the memory for the standbys behind one address, whose connections come and go."""
 
-_POSITION = (
-    "SELECT extract(epoch FROM pg_postmaster_start_time())::text, txid_current_snapshot()::text"
-)
+PROCESS = "extract(epoch FROM pg_postmaster_start_time())::text"
+"""The column for `WalPosition.process`."""
+_POSITION = f"SELECT {PROCESS}, txid_current_snapshot()::text"
 # A snapshot lists no open subtransactions, and that of a standby lists nothing at all.
 _RUNNING = """array_to_string(ARRAY(SELECT id FROM generate_series({xmin}, {xmax} - 1) id
   WHERE txid_status(id) = 'in progress'), ' ')"""
@@ -98,19 +95,17 @@ class Feeds:
     """The `process` of that primary."""
     standbys: dict[tuple[str, str], WalPosition | None] = field(default_factory=dict)
     """By `process` and `peers`: the position that the standby has reported last."""
-    backoff: Backoff = field(default_factory=Backoff)
-    """The pause between the attempts to prove a feed that a waiting read has met."""
     _senders: str | None = None
     _last: tuple[str, str] = ("", "")
     """The primary's last snapshot, and its id."""
     _unproven: tuple[str, str] | None = None
     """The standby that the last search has met."""
-    _rows: tuple[tuple[str, str], ...] = ()
+    rows: tuple[tuple[str, str], ...] = ()
     """The first two rows since that standby was met, each with its primary's `process`."""
 
     def note_row(self, primary: str, branch_id: str) -> None:
         """Notes a checkpoint that is a row."""
-        self._rows = tuple(dict.fromkeys((*self._rows, (primary, branch_id))))[:2]
+        self.rows = tuple(dict.fromkeys((*self.rows, (primary, branch_id))))[:2]
 
     def decisive_row(self, standby: tuple[str, str]) -> tuple[str, str] | None:
         """Returns a primary and a row whose arrival would prove the feed of a standby.
@@ -119,8 +114,8 @@ class Feeds:
         nothing, because processes reuse rows, so it may be older than the standby's connection.
         """
         if standby != self._unproven:
-            self._unproven, self._rows = standby, ()
-        rows = self._rows
+            self._unproven, self.rows = standby, ()
+        rows = self.rows
         return rows[1] if len(rows) > 1 and standby[1] and standby not in self.standbys else None
 
     def note_search(self, proven: tuple[str, tuple[str, str]] | None) -> None:
@@ -131,22 +126,22 @@ class Feeds:
             if primary != self.primary or len(self.standbys) >= FEEDS_MAX:
                 self.primary, self.standbys, self._senders = primary, {}, None
             self.standbys.setdefault(standby, None)
-            self.backoff.note_success()
-            self._rows = ()
+            self.rows = ()
 
-    def checkpoint(self, columns: Sequence[str]) -> str | None:
+    def checkpoint(self, columns: Sequence[str], as_id: Callable[[str], str] = str) -> str | None:
         """Returns the id for an answer to `OF_PRIMARY`. None: the server is not the proven one.
 
-        The id stays the same while nothing commits, which saves most reads their check.
+        `as_id` gets the text that `WalPosition.parse` reads. The id stays the same while nothing
+        commits, which saves most reads their check.
         """
         (process, snapshot, senders, *_), last = columns, self._last
         if process != self.primary:
             return None
         if self._senders not in {None, senders}:  # A standby may have left.
-            self.standbys, self._rows, last = {}, (), ("", "")
+            self.standbys, self.rows, last = {}, (), ("", "")
         self._senders = senders
         if snapshot != last[0]:
-            last = self._last = snapshot, positions.as_id("|".join(columns))
+            last = self._last = snapshot, as_id("|".join(columns))
         return last[1]
 
     def has_reached(self, standby: WalPosition, wanted: WalPosition, *, is_snapshot: bool) -> bool:

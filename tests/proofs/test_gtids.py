@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rendezvous_raft.instrument.sql.language.gtids import MARIADB, MYSQL, Position
+from rendezvous_raft.proofs.gtids import MARIADB, MYSQL, Position
 
 P, R, OTHER = (f"{one * 8}-1111-2222-3333-444444444444" for one in "abc")
 
