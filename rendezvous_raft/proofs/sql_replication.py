@@ -54,6 +54,7 @@ from typing import NamedTuple
 from rendezvous_raft.proofs.sql_server import MYSQL_READ_ONLY, POSTGRES_READ_ONLY
 from rendezvous_raft.proofs.sql_text import batches, is_plain, literals
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.markers import CHECKPOINT_PREFIX
 
 Ask = Callable[[str], Awaitable[Sequence[Sequence[str]] | None]]
 """Runs a query. Returns None if the server cannot answer it now."""
@@ -510,12 +511,14 @@ _MARKERS = f"""SELECT {{database}},
   COALESCE((SELECT MIN(branch_id) FROM {{table}}
     WHERE branch_id > '{horizon.ORIGIN}' AND branch_id < '{horizon.ORIGIN}Z'), ''),
   COALESCE((SELECT branch_id FROM {{table}} WHERE LEFT(branch_id, 1) <> '{horizon.NOTE}'
+    AND LEFT(branch_id, {len(CHECKPOINT_PREFIX)}) <> '{CHECKPOINT_PREFIX}'
     AND {_IS_KEPT} ORDER BY written_at DESC LIMIT 1), ''),
   COALESCE((SELECT MIN(branch_id) FROM {{table}}
     WHERE branch_id IN ({{own}}) AND {_IS_KEPT}), '')"""
 """Returns four values of a replica: `_DATABASE` (empty in MySQL), the *origin* row that identifies
 its data, its newest marker, and one of this process's markers if it has any. Rows whose id begins
-with `horizon.NOTE`, such as the origin row, are bookkeeping and not markers."""
+with `horizon.NOTE`, such as the origin row, are bookkeeping and not markers. A monitor deletes its
+checkpoints early, so a lagging replica can have one that its primary lacks."""
 _DATABASE = "CONCAT(current_database(), '/', '{}'::regclass::oid)"
 """Returns the database's name and the marker table's OID. A standby has the same OIDs as its
 primary, but a restored dump assigns new ones."""

@@ -121,9 +121,13 @@ class Endpoint(Generic[ServerT]):
         try:
             found = await _find_on_all(await self.servers(), branch_ids)
         except ProbeError as error:
-            self._reviewed_at = -math.inf  # the name may have moved
+            self.note_failure()
             return EndpointAnswer(self.name, self._now() - started, error=error)
         return EndpointAnswer(self.name, self._now() - started, found)
+
+    def note_failure(self) -> None:
+        """Makes the next use wait for a review, because the name may have moved."""
+        self._reviewed_at = -math.inf
 
     async def confirm(self, source: ServerT, reported: Sequence[BranchId]) -> list[BranchId]:
         """Returns the branches from the change feed of one server that the others have too.
@@ -250,6 +254,16 @@ async def ask_all(
     if len(endpoints) == 1:  # the usual case needs no task
         return [await endpoints[0].ask(branch_ids)]
     return await asyncio.gather(*(endpoint.ask(branch_ids) for endpoint in endpoints))
+
+
+async def on_servers(
+    endpoints: Sequence[Endpoint[ServerT]], ask: Callable[[ServerT], Awaitable[_T]]
+) -> list[_T]:
+    """Returns the answer of each server behind the endpoints, or raises `ProbeError`."""
+    servers = [server for one in endpoints for server in await one.servers()]
+    if len(servers) == 1:  # the usual case needs no task
+        return [await ask(servers[0])]
+    return await finish_all(map(ask, servers))
 
 
 async def finish_all(calls: Iterable[Awaitable[_T]]) -> list[_T]:

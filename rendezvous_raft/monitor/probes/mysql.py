@@ -50,6 +50,8 @@ _DELETE_SOME = (
     f"DELETE FROM {MARKER_TABLE} WHERE written_at < NOW(6) - INTERVAL %s SECOND"  # noqa: S608
     f" ORDER BY written_at LIMIT {DELETED_AT_ONCE_MAX}"
 )
+_REFUSALS = {1044, 1064, 1142, 1143, 1146, 1193, 1227, 1235}
+"""The codes for a missing privilege, and for an unknown statement, table or variable."""
 _OFF = {"0", "OFF"}
 """Servers answer with a number or with a text, depending on their version."""
 _REPLICATION = """SHOW GLOBAL VARIABLES WHERE variable_name IN (
@@ -164,6 +166,10 @@ class MysqlServer(SqlServer):
             thread.shutdown(wait=False)
             await asyncio.shield(closing)
             thread.shutdown()
+
+    def is_refusal(self, cause: BaseException | None) -> bool:
+        """See `SqlServer.is_refusal`."""
+        return isinstance(cause, pymysql.MySQLError) and not _REFUSALS.isdisjoint(cause.args[:1])
 
     async def _in_thread(self, call: Callable[[], list[tuple[Any, ...]]]) -> list[tuple[Any, ...]]:
         if self._thread is None:

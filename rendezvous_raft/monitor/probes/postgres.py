@@ -59,6 +59,8 @@ transactions between xmin and xmax, so the statement does not sleep while there 
 gives each step a new snapshot at any isolation level. The text is constant, so it takes one entry
 of `pg_stat_statements`."""
 _UNSUPPORTED_OPTION = re.compile(r"(channel_binding|gssencmode|require_auth)=.*")
+_OUTAGES = {"08", "28", "3D", "40", "53", "57"}
+"""The classes of errors about a connection, a login, a conflict, resources or a cancellation."""
 _FIND = f"SELECT branch_id FROM {MARKER_TABLE} WHERE branch_id = ANY($1::text[])"  # noqa: S608
 _DELETE_SOME = f"""
 WITH deleted AS (
@@ -200,6 +202,10 @@ class PostgresServer(SqlServer):
             with suppress(asyncpg.PostgresError, asyncpg.InterfaceError, OSError, TimeoutError):
                 await self._connection.close(timeout=self._timeout_s)
         self._disconnect()
+
+    def is_refusal(self, cause: BaseException | None) -> bool:
+        """See `SqlServer.is_refusal`. Managed servers refuse functions with various codes."""
+        return isinstance(cause, asyncpg.PostgresError) and cause.sqlstate[:2] not in _OUTAGES
 
     async def _await_commit(self) -> None:
         began_s = time.monotonic()

@@ -30,6 +30,7 @@ from rendezvous_raft.monitor.ports import (
 from rendezvous_raft.monitor.probes.endpoint import Endpoint, ask_all, finish_all
 from rendezvous_raft.monitor.probes.intersection import intersect
 from rendezvous_raft.monitor.probes.redis_stream import FEED_BATCH_MAX, feed_pause_s, read_entries
+from rendezvous_raft.proofs.redis_role import Role
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import (
     COMPAT_TTL_WARNING,
@@ -80,10 +81,11 @@ class RedisProbe:
         if not urls:
             raise ProbeMisconfigured("a Redis probe needs at least one endpoint")
         self._strict = strict
-        self._primary = primary
+        self.primary = primary
         self._layout = layout
         self._prefix = prefix
-        self._endpoints = tuple(_endpoint(url, prefix) for url in urls)
+        self.places = tuple(_endpoint(url, prefix) for url in urls)
+        """The servers behind each URL."""
 
     @property
     def datastore(self) -> str:
@@ -98,7 +100,7 @@ class RedisProbe:
     @property
     def endpoints(self) -> tuple[str, ...]:
         """`host:port` of each replica, or the path of its socket."""
-        return tuple(endpoint.name for endpoint in self._endpoints)
+        return tuple(endpoint.name for endpoint in self.places)
 
     async def check(self) -> tuple[str, ...]:
         """Checks the role of each server, and the settings that could lose markers.
@@ -108,9 +110,9 @@ class RedisProbe:
                 or is a primary although `primary` is False. See also `Endpoint.servers`.
             ProbeError: An endpoint does not answer.
         """
-        servers = await finish_all(endpoint.servers() for endpoint in self._endpoints)
+        servers = await finish_all(endpoint.servers() for endpoint in self.places)
         found = await finish_all(map(self._check_server, chain.from_iterable(servers)))
-        if not self._primary:
+        if not self.primary:
             found += await finish_all(map(self._check_role, chain.from_iterable(servers)))
         warnings = [warning for warning in dict.fromkeys(found) if warning]
         if self._layout.is_compat:
@@ -120,7 +122,7 @@ class RedisProbe:
     async def find_many(self, pending: Sequence[PendingBranch]) -> ProbeResult:
         """Sends one MGET to every endpoint, concurrently."""
         branch_ids = [str(branch.branch_id) for branch in pending]
-        return intersect(pending, await ask_all(self._endpoints, branch_ids))
+        return intersect(pending, await ask_all(self.places, branch_ids))
 
     async def follow(
         self, endpoint: str, service: Service
@@ -129,7 +131,7 @@ class RedisProbe:
 
         The shims add an entry in the same MULTI/EXEC as the data. Other writers may not.
         """
-        place = next(one for one in self._endpoints if one.name == endpoint)
+        place = next(one for one in self.places if one.name == endpoint)
         source = (await place.servers())[0]
         stream = stream_key(service, self._prefix)
         # The layers of a client above its connection add much to the cost of an answer.
@@ -157,7 +159,7 @@ class RedisProbe:
 
     async def list_markers(self) -> AsyncGenerator[Sequence[Marker], None]:
         """Scans the keys of the first endpoint. Needs the permission to run SCAN."""
-        endpoint = (await self._endpoints[0].servers())[0]
+        endpoint = (await self.places[0].servers())[0]
         pattern = _literal(self._prefix) + "*"
         cursor, keys = -1, list[Any]()
         while cursor:
@@ -178,9 +180,9 @@ class RedisProbe:
 
     async def close(self) -> None:
         """Closes the connections."""
-        await finish_all(endpoint.close() for endpoint in self._endpoints)
+        await finish_all(endpoint.close() for endpoint in self.places)
 
-    async def _check_role(self, server: _Server) -> str | None:
+    async def _check_role(self, server: RedisServer) -> str | None:
         try:
             replication = await server.client.info("replication")
         except (RedisError, OSError, TimeoutError) as error:
@@ -192,11 +194,11 @@ class RedisProbe:
             " replica may be stale. List this region's replicas in probe.endpoints. If this region"
             " reads the primary, set probe.primary = true"
         )
-        if self._primary is False:
+        if self.primary is False:
             raise ProbeMisconfigured(warning)
         return warning
 
-    async def _check_server(self, endpoint: _Server) -> str | None:
+    async def _check_server(self, endpoint: RedisServer) -> str | None:
         try:
             cluster = await endpoint.client.info("cluster")
             memory = await endpoint.client.info("memory")
@@ -235,15 +237,15 @@ def _marker(branch_id: Any, value: Any) -> Marker:
     return Marker(BranchId(branch_id.decode(errors="replace")), written_at_s)
 
 
-def _endpoint(url: str, prefix: str) -> Endpoint[_Server]:
-    server = _Server(url, prefix, "")
-    return Endpoint(server.name, server.host, partial(_Server, url, prefix))
+def _endpoint(url: str, prefix: str) -> Endpoint[RedisServer]:
+    server = RedisServer(url, prefix)
+    return Endpoint(server.name, server.host, partial(RedisServer, url, prefix))
 
 
-class _Server:
+class RedisServer:
     """The server at one address. See `endpoint.Server`."""
 
-    def __init__(self, url: str, prefix: str, address: str) -> None:
+    def __init__(self, url: str, prefix: str = MARKER_PREFIX, address: str = "") -> None:
         try:
             self.client = redis.asyncio.Redis.from_url(
                 url,
@@ -270,7 +272,18 @@ class _Server:
         if address and address != self.host:
             pool.connection_class = _connection_to(pool.connection_class, address)
 
+    async def role(self) -> Role:
+        """Returns what the server says about its replication. Empty if it refuses INFO."""
+        client: Any = self.client
+        try:  # As one word, the command keeps redis-py from parsing the answer.
+            return Role.of(await client.execute_command("INFO replication"))
+        except ResponseError:
+            return Role()
+        except (RedisError, OSError, TimeoutError) as error:
+            raise _fault(self.name, error, self.url) from error
+
     async def identify(self) -> str:
+        """See `Server.identify`."""
         try:
             return str((await self.client.info("server")).get("run_id"))
         except ResponseError:
@@ -279,6 +292,7 @@ class _Server:
             raise _fault(self.name, error, self.url) from error
 
     async def find(self, branch_ids: list[str]) -> frozenset[BranchId]:
+        """See `Server.find`."""
         try:
             # With several keys, EXISTS returns only how many of them exist, but not which.
             keys = counters.keys_to_read(branch_ids, self._prefix)
@@ -289,6 +303,7 @@ class _Server:
         return frozenset(map(BranchId, counters.visible(branch_ids, self._prefix, values)))
 
     async def close(self) -> None:
+        """See `Server.close`."""
         await self.client.aclose()
 
 

@@ -128,6 +128,10 @@ class SqlServer(ABC):
     async def close(self) -> None:
         """Closes the connection. Can be called twice."""
 
+    @abstractmethod
+    def is_refusal(self, cause: BaseException | None) -> bool:
+        """Returns whether the cause of an error of `run` is a missing privilege or feature."""
+
     async def behind_horizon(self, missing: Iterable[str]) -> list[BranchId]:
         """Returns those of the branches without a row that the horizon proves."""
         if not (old := horizon.may_be_covered(missing, time.time_ns() // 1_000_000)):
@@ -186,7 +190,7 @@ class SqlProbe:
         self.replicates_in_order = check_commit_order
         """See `OrderedProbe`. Without the check, a replica may reorder commits."""
         self._datastore = datastore
-        self._endpoints = tuple(
+        self.places = tuple(
             Endpoint(
                 connect(url).name,
                 _host(url),
@@ -195,6 +199,7 @@ class SqlProbe:
             )
             for url in urls
         )
+        """The servers behind each URL."""
         self._batch_max = batch_max
         self._primary = primary
         self._warnings = warnings
@@ -212,7 +217,7 @@ class SqlProbe:
     @property
     def endpoints(self) -> tuple[str, ...]:
         """`host:port` of each server."""
-        return tuple(endpoint.name for endpoint in self._endpoints)
+        return tuple(endpoint.name for endpoint in self.places)
 
     async def check(self) -> tuple[str, ...]:
         """Checks that the table can be used, and that no server is the primary of another region.
@@ -222,14 +227,14 @@ class SqlProbe:
                 primary and `primary` is False. See also `Endpoint.servers`.
             ProbeError: A server does not answer, or it does not have the table.
         """
-        servers = await finish_all(endpoint.servers() for endpoint in self._endpoints)
+        servers = await finish_all(endpoint.servers() for endpoint in self.places)
         warnings = await finish_all(map(self._check_server, chain.from_iterable(servers)))
         return (*dict.fromkeys(chain.from_iterable(warnings)), *self._warnings)
 
     async def find_many(self, pending: Sequence[PendingBranch]) -> ProbeResult:
         """Sends one query to every server, concurrently."""
         branch_ids = [str(branch.branch_id) for branch in pending]
-        return intersect(pending, await ask_all(self._endpoints, branch_ids))
+        return intersect(pending, await ask_all(self.places, branch_ids))
 
     async def follow(
         self, endpoint: str, service: Service
@@ -238,7 +243,7 @@ class SqlProbe:
 
         Reports the branches whose ids the SDK has made, because only their ids name the service.
         """
-        place = next(one for one in self._endpoints if one.name == endpoint)
+        place = next(one for one in self.places if one.name == endpoint)
         source = (await place.servers())[0]
         server = place.connect(source.address)
         try:
@@ -250,7 +255,7 @@ class SqlProbe:
 
     async def list_markers(self) -> AsyncGenerator[Sequence[Marker], None]:
         """Reads the table of the first server. See `ListingProbe`."""
-        server, last = (await self._endpoints[0].servers())[0], ""
+        server, last = (await self.places[0].servers())[0], ""
         while rows := await server.run(server.list_some, last):
             yield [
                 Marker(BranchId(branch_id), float(at) if at else None)
@@ -261,7 +266,7 @@ class SqlProbe:
 
     async def close(self) -> None:
         """Closes the connections."""
-        await finish_all(endpoint.close() for endpoint in self._endpoints)
+        await finish_all(endpoint.close() for endpoint in self.places)
 
     async def _check_order(self, server: SqlServer) -> None:
         disorder = await server.find_disorder()
