@@ -21,7 +21,7 @@ from pathlib import Path
 import httpx
 import psycopg
 from anyio.from_thread import start_blocking_portal
-from suites.examples.test_middleware import Go, Node
+from support.middleware import Go, Node
 from support.ordinary_stores import PostgresStore
 from support.waiting import until_sync
 
