@@ -66,7 +66,9 @@ class WaitHook:
         if refusal := _refusal(answer, query):
             response = self._fail(refusal, status)
         else:
-            result = "no_context" if answer.writes_reason == NoOwnWrites.NO_CONTEXT else "visible"
+            result = "visible" if answer.level != pb.READ_LEVEL_NONE else "unproven"
+            if answer.writes_reason == NoOwnWrites.NO_CONTEXT:
+                result = "no_context"
             self._count(result)
             response = web.Response(text=f"{result}\n", headers=HEADERS)
         response.headers[LEVEL_HEADER] = LEVELS.get(answer.level, "none")

@@ -189,6 +189,9 @@ async def test_without_a_checkpoint_the_level_says_what_is_left(node):
         assert found == (status, level, "lagging"), context
     assert await hook(node, "1;r=a", "fresh=false") == (200, "own_writes", "not_asked")
     assert await metric(node, "wait_levels_total", 'level="none",reason="lagging"') == 5
+    # A proxy's operator watches this metric, so a 200 without evidence must not hide in it.
+    assert await metric(node, "wait_hook_calls_total", '"visible"') == 4
+    assert await metric(node, "wait_hook_calls_total", '"unproven"') == 1
 
 
 @pytest.mark.parametrize("reason", ["unsupported", "no_monitor", "failed"])

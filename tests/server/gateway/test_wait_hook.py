@@ -66,13 +66,13 @@ async def node(world):
     return node
 
 
-async def assert_waits_for(node, context, *branch_ids, at=None):
+async def assert_waits_for(node, context, *branch_ids, at=None, result="visible"):
     """Asserts that the hook waits, on the node `at`, until the replica gets these ids."""
     assert await hook(node, context) == "timeout"
     call = asyncio.create_task(hook(node, context, LONG))
     await until(lambda: waits_at(at or node))
     node.replica.update(branch_ids)
-    assert await call == "visible"
+    assert await call == result
 
 
 def standalone(*markers):
@@ -104,7 +104,9 @@ async def test_it_waits_for_a_standalone_writer(node, form):
         "only markers": f"1;r={ids.request_id()};m=db!{markers[0]}",
         "released sdk": standalone(*markers).partition(";m=")[0],
     }.get(form, standalone(*markers, ids.branch_id("unwatched")))
-    await assert_waits_for(node, context, *markers)
+    # Without a checkpoint, nothing rules out that the other service is the same database.
+    result = "unproven" if "m=" in context and "unwatched" in context else "visible"
+    await assert_waits_for(node, context, *markers, result=result)
 
 
 async def test_a_marker_counts_beside_the_closed_branches_of_its_request(world, node):
@@ -153,7 +155,7 @@ async def test_it_never_guesses(world, node, monkeypatch):
         ("1;r=open", "service=posts&region=EU&timeout=0.01", "unknown_name"),
         (standalone(marker), "service=post&region=eu&timeout=0.01", "unknown_name"),
         (f"1;r={new}", LONG, "visible"),
-        (standalone(other), LONG, "visible"),
+        (standalone(other), LONG, "unproven"),
     ]:
         assert await hook(node, context, query) == expected, (context, query)
     monkeypatch.setattr(wait_hook, "MARGIN_S", 0.01)
