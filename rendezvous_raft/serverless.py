@@ -12,12 +12,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import wraps
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Literal, Protocol, TypeAlias
 
 from rendezvous_raft.client import Client, background, evidence, levels
 from rendezvous_raft.client.checks import wait_margin_s
 from rendezvous_raft.context import RendezvousContext, entered_session, use_session
-from rendezvous_raft.errors import RendezvousError, RequestExpired, RequestNotFound
+from rendezvous_raft.errors import InvalidArgument, RendezvousError, RequestExpired, RequestNotFound
 from rendezvous_raft.propagation import lambda_events
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
@@ -68,6 +68,7 @@ def rendezvous_handler(
     reserve: float = 0.2,
     report_failures: bool = False,
     context_of: FindContext = find_context,
+    fresh: Literal[False] | None = None,
 ) -> Callable[[Handler], Handler]:
     """Decorates a handler, so that it runs when the data of its event can be read.
 
@@ -93,6 +94,7 @@ def rendezvous_handler(
             the whole batch. Turn on `ReportBatchItemFailures` for the function first: without it,
             Lambda takes failed records for successful ones, and they are lost.
         context_of: Finds the context of an event or record. See `find_context`.
+        fresh: False: take no checkpoint, and wait only for the writes of the event's request.
 
     Raises:
         InvalidArgument: An argument or a setting of the client is invalid.
@@ -104,6 +106,8 @@ def rendezvous_handler(
             ...  # the post is visible here
         ```
     """
+    if fresh is not None and fresh is not False:
+        raise InvalidArgument.for_field("fresh", "must be False, or left out")
     events = _Events(
         client=Client.from_env() if client is None else client,
         gate=WaitBeforeRead(wait_for, on_timeout, on_missing)
@@ -113,6 +117,7 @@ def rendezvous_handler(
         reserve_s=reserve,
         report_failures=report_failures,
         context_of=context_of,
+        takes_checkpoints=fresh is None,
     )
 
     def decorate(handler: Handler) -> Handler:
@@ -165,7 +170,7 @@ class _Waits:
             self.gate.without_evidence(self.failure)
             return
         wait_s = max(left_s - kept_s - wait_margin_s(left_s - kept_s), WAIT_S_MIN)
-        if (session := entered_session()) is not None and session.writes.is_blank:
+        if (session := entered_session()) is not None and session.writes.is_blank and self.fresh:
             self._take_checkpoint(min(wait_s, UNKNOWN_CALLER_S_MAX))
             return
         absence = None
@@ -176,7 +181,8 @@ class _Waits:
                 except (RequestNotFound, RequestExpired) as error:
                     absence = error.details.get("checkpoint_reason", NoCheckpoint.OLD_NODE)
                     raise
-            if absence is not None:  # The request has no writes, but the wait got no checkpoint.
+            # The request has no writes, but the wait got no checkpoint.
+            if absence is not None and self.fresh:
                 needs = session and session.needs
                 is_complete = needs and needs.since_s is None and needs.earlier is None
                 level = ReadLevel.OWN_WRITES if is_complete else ReadLevel.NONE
@@ -211,6 +217,7 @@ class _Events:
     reserve_s: float
     report_failures: bool
     context_of: FindContext
+    takes_checkpoints: bool
     outage: _Outage = field(default_factory=_Outage)
     used_at: float = field(default_factory=time.time)
     """When the last event ended, by the clock that continues while the process is frozen."""
@@ -221,7 +228,7 @@ class _Events:
             self.client.renew_connections()
         # A caller waits for the answer to an HTTP call, so only such a call gives way.
         is_call = isinstance(event, Mapping) and "requestContext" in event
-        fresh: Fresh = "cheap" if is_call else "firm"
+        fresh: Fresh = self.takes_checkpoints and ("cheap" if is_call else "firm")
         waits = None
         if self.gate is not None:
             waits = _Waits(self.client, self.gate, invocation, self.reserve_s, fresh, self.outage)

@@ -39,6 +39,7 @@ func main() {
 				log.Println(event, err)
 			}
 		},
+		SkipCheckpoints: os.Getenv("FRESH") == "false",
 	}
 
 	find := func(ctx context.Context, id string) error {

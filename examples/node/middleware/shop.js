@@ -29,7 +29,9 @@ app.get("/unprotected/items/:id", async (req, res) => {
 
 const { RENDEZVOUS_COOKIE_SECRET: secret, WAIT_MS = 500, TIMEOUT_MS = 2000 } = process.env;
 const limits = { waitMs: Number(WAIT_MS), timeoutMs: Number(TIMEOUT_MS) };
-const protect = rendezvous({ service: SERVICE, primary, replica, secret, count, ...limits });
+const optOut = process.env.FRESH === "false" ? { fresh: false } : {};
+const options = { service: SERVICE, primary, replica, secret, count, ...limits, ...optOut };
+const protect = rendezvous(options);
 app.get("/reads-without-evidence", (req, res) => res.json(protect.readsWithoutEvidence()));
 
 async function exists(request, id) {

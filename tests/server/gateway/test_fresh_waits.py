@@ -297,6 +297,10 @@ async def test_a_function_reads_fresh_or_is_counted(world, node, context):
     assert await asyncio.to_thread(handler, event, invocation) == "ran"
     assert len(node.store.written) == written + 1
     assert sum(reads_without_evidence().values()) == counted
+    opted_out = rendezvous_handler(client, wait_for=["posts"], start_request=True, fresh=False)
+    assert await asyncio.to_thread(opted_out(lambda *_: "ran"), event, invocation) == "ran"
+    assert len(node.store.written) == written + 1
+    assert sum(reads_without_evidence().values()) == counted
     node.store.is_down = True
     assert await asyncio.to_thread(handler, event, invocation) == "ran"
     assert sum(reads_without_evidence().values()) == counted + 1

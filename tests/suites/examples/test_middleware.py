@@ -528,6 +528,16 @@ def test_every_caller_sees_the_commits_of_strangers_and_reading_writes_nothing(s
     assert database.checkpoint_rows() == rows
 
 
+def test_a_service_that_opts_out_needs_only_the_writes_that_it_knows_of(start, database, item):
+    with start(FRESH="false") as service:
+        assert service.get(database.insert(), client("ann")).status_code == 404
+        assert service.post(f"/messages{database.insert()}").status_code == 404
+        assert not service.counts()
+        assert service.get(item, cookie_of(service.post(item))).status_code == 200
+        for fields in ("u=*", "b=+", "d=*"):
+            assert service.get(database.insert(), context(f"1;r=r1;m=;{fields}")).status_code == 200
+
+
 def test_lag_moves_a_share_of_a_crowd_and_every_stale_read_is_counted(start, database):
     item = database.insert()
     with start() as service:

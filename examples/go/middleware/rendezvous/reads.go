@@ -163,12 +163,19 @@ func (r read) replace(old *pendingNeed, find func() need) {
 	}
 }
 
-func (r read) priority() priority {
+// lacksWrites returns whether the request's context or cookie is known to lack writes.
+func (r read) lacksWrites() bool {
 	r.req.Lock()
 	defer r.req.Unlock()
-	if len(r.req.claims) > 0 || !r.req.isComplete(r.Service) {
+	return len(r.req.claims) > 0 || slices.Contains(r.req.requests, "+") || !r.req.isComplete(r.Service)
+}
+
+func (r read) priority() priority {
+	if r.lacksWrites() {
 		return firm
 	}
+	r.req.Lock()
+	defer r.req.Unlock()
 	return r.req.priority
 }
 
@@ -214,6 +221,9 @@ func (r read) fallBack(ids []string, reason string) choice {
 }
 
 func (r read) takeCheckpoint() need {
+	if r.SkipCheckpoints && !r.lacksWrites() {
+		return need{}
+	}
 	p := r.priority()
 	if p == page && r.budget.isDistant() {
 		return need{reason: "distant_primary"}

@@ -30,6 +30,8 @@ type Store struct {
 	Timeout          time.Duration // limits each step of the middleware's own SQL. 0: 2 s
 	// Secret signs the cookie, the token and calls. Set it only where users call the service directly.
 	Secret string
+	// SkipCheckpoints leaves checkpoints to the requests that are known to lack writes.
+	SkipCheckpoints bool
 	// Count gets the name of an event and perhaps its error. Nil: each is logged once a minute.
 	Count func(event string, err error)
 
