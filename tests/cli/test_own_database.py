@@ -166,6 +166,7 @@ async def test_from_two_urls_to_a_protected_application(store, monkeypatch):
     application = (sys.executable, "-c", APPLICATION.format(driver=DRIVERS[store.name]))
     async with dev(monkeypatch):
         assert (said := await command("doctor")).count("a monitor closed the branch") == 2
+        assert said.count("a node gave a fresh read") == 2
         assert all(step in said for step in ("wrote a marker", "missing one", "its checkpoint"))
         assert "takes no writes" in await faults("--primary", replica)
         store.link.one_way_s = 0.4

@@ -150,15 +150,25 @@ async def test_waits_share_only_a_checkpoint_that_begins_after_them(world, node)
     first = asyncio.create_task(wait(world, node, ""))
     (early,) = await until(lambda: store.written[known:])
     item = {"wait_request": {"context": "", "scope": {"services": ["posts"]}}}
-    batch = pb.ExecuteRequest(items=[{"sequence": n, **item} for n in range(50)])
-    later = stub.Execute(iter([batch]))
-    await until(lambda: store.written[known + 1 :])
+    # The last wait needs no checkpoint, so its answer shows that the others have begun.
+    last = {"wait_request": {**item["wait_request"], "freshness": pb.FRESHNESS_OFF}}
+    items = [{"sequence": n, **one} for n, one in enumerate([*[item] * 50, last])]
+    levels = []
+
+    async def call_later():
+        async for answer in stub.Execute(iter([pb.ExecuteRequest(items=items)])):
+            levels.extend(one.wait_request.level for one in answer.results)
+
+    later = run(world, call_later())
+    await until(lambda: levels)
     store.replica.add(early)
     assert (await first).level == pb.READ_LEVEL_FRESH
     assert await metric(node, "wait_levels_total", '"fresh"') == counted + 1
+    await until(lambda: store.written[known + 1 :] or later.done())
+    assert pb.READ_LEVEL_FRESH not in levels
     store.is_paused = False
-    levels = [one.wait_request.level async for answer in later for one in answer.results]
-    assert levels == [pb.READ_LEVEL_FRESH] * 50
+    await later
+    assert levels[1:] == [pb.READ_LEVEL_FRESH] * 50
     assert len(store.written) - known < 10
 
 
@@ -256,7 +266,7 @@ async def test_another_monitor_takes_over_from_one_that_hangs(world, node):
     async def is_fresh():
         return (await wait(world, node, "", 0.2)).level == pb.READ_LEVEL_FRESH
 
-    await until(is_fresh)
+    await until(is_fresh, "the spare monitor is asked", timeout_s=30)
     assert (await stalled).level == pb.READ_LEVEL_FRESH
 
 
