@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from functools import lru_cache
 from urllib.parse import parse_qs
 
 from rendezvous_raft.errors import InvalidArgument
@@ -57,7 +58,11 @@ class HookQuery:
         Raises:
             InvalidArgument: A parameter is unknown, repeated or malformed.
         """
-        text = f"&{text}".partition(f"&{END}=")[0]
+        return cls._parse(f"&{text}".partition(f"&{END}=")[0], tuple(more))
+
+    @classmethod
+    @lru_cache(maxsize=64)  # A proxy sends the same query with every call.
+    def _parse(cls, text: str, more: tuple[str, ...]) -> HookQuery:
         if text.count("&") > PARAMETERS_MAX or len(text) > QUERY_BYTES_MAX:
             reason = f"has more than {PARAMETERS_MAX} parameters or {QUERY_BYTES_MAX} bytes"
             raise InvalidArgument.for_field("query", reason)

@@ -14,7 +14,7 @@ import math
 import ssl
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -319,6 +319,7 @@ def _respond(message: Message, status: int) -> web.Response:
     return web.Response(text=text, status=status, content_type=JSON, headers=HEADERS)
 
 
+@lru_cache(maxsize=16)
 def _is_loopback(host: str) -> bool:
     try:
         address = ipaddress.ip_address(host)
