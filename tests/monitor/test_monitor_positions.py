@@ -16,6 +16,7 @@ from rendezvous_raft.monitor import checkpoints, positions
 from rendezvous_raft.monitor.checkpoints import Checkpoints, CheckpointWriter, positions_at
 from rendezvous_raft.monitor.settings import WatchConfig
 from rendezvous_raft.proofs.sql_replication import StandbyProof
+from rendezvous_raft.protocol.markers import CHECKPOINT_PREFIX
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -215,3 +216,19 @@ async def test_a_wait_outlasts_a_replica_that_is_down_and_writes_no_row_for_it(s
         await store.restart("us")
         await waiting
         assert await store.read("us", "late") == b"text"
+
+
+async def test_a_deleted_row_on_a_lagging_replica_is_no_other_history(start):
+    store = await start("mysql")
+    await store.write("first", b"text", row := CHECKPOINT_PREFIX + "0" * 32)
+    await store.wait_visible("us", "first")
+    store.link.cut()
+    await run(store, "eu", f"DELETE FROM rendezvous_branches WHERE branch_id = '{row}'")
+    before = await writes(store)
+    async with watching(store) as running:
+        waiting = asyncio.create_task(running.wait(60))
+        with pytest.raises(DeadlineExceeded):
+            await running.wait(0.5)
+        store.link.heal()
+        await waiting
+    assert await writes(store) == before
