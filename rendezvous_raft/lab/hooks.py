@@ -69,7 +69,7 @@ async def measure_hooks(directory: Path, announce: Announce, *, calls: int) -> R
         written = [await write(is_registered=True) for _ in unused]
         standalone = [await write(is_registered=False) for _ in unused[: STANDALONE_CALLS_MAX + 1]]
         wait, fresh = f"http://{node}/v1/wait{QUERY}", f"http://{monitor}/v1/fresh{QUERY}"
-        statements = await _statements(store)
+        statements = await _statements(store, http, fresh)
         for name, url, contexts, callers in (
             ("/livez", f"http://{node}/livez", unused, 1),
             ("/v1/fresh", fresh, unused, 1),
@@ -83,7 +83,7 @@ async def measure_hooks(directory: Path, announce: Announce, *, calls: int) -> R
             announce(name)
             tally = Tally()
             await asyncio.gather(*(_call(http, url, contexts, tally) for _ in range(callers)))
-            before, statements = statements, await _statements(store)
+            before, statements = statements, await _statements(store, http, fresh)
             each = (statements - before) / (callers * len(contexts))
             row = {"call": name, "callers": callers, "primary_statements_per_call": each}
             report.rows.append({**row, **tally.figures})
@@ -136,7 +136,12 @@ async def _call(
             tally.errors[status] = tally.errors.get(status, 0) + 1
 
 
-async def _statements(store: PostgresStore) -> int:
-    """Returns the transactions of the primary so far. Each statement of a monitor is one."""
+async def _statements(store: PostgresStore, http: aiohttp.ClientSession, fresh: str) -> int:
+    """Returns the transactions of the primary so far. Each statement of a monitor is one.
+
+    A connection reports its transactions only after it has used a table, which a position does not.
+    So this calls the URL `fresh` after the pause, which makes the monitor review its servers.
+    """
     await asyncio.sleep(STATISTICS_S)
+    await _call(http, fresh, [""], Tally())
     return await store.transactions()
