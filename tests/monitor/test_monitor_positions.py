@@ -223,7 +223,8 @@ async def test_a_deleted_row_on_a_lagging_replica_is_no_other_history(start):
     await store.write("first", b"text", row := CHECKPOINT_PREFIX + "0" * 32)
     await store.wait_visible("us", "first")
     store.link.cut()
-    await run(store, "eu", f"DELETE FROM rendezvous_branches WHERE branch_id = '{row}'")
+    deletion = f"DELETE FROM rendezvous_branches WHERE branch_id = '{row}'"  # noqa: S608
+    await run(store, "eu", deletion)
     before = await writes(store)
     async with watching(store) as running:
         waiting = asyncio.create_task(running.wait(60))
