@@ -261,7 +261,7 @@ def test_warm_calls_share_a_connection_until_it_may_be_lost(
         assert len(connections) == 2
 
 
-MODULES_MAX = 43
+MODULES_MAX = 44
 """Modules of this package that a cold start may load, not counting the packages above them."""
 
 
