@@ -21,7 +21,7 @@ from rendezvous_raft.tls.certificates import read_certificates
 from rendezvous_raft.tls.identity import identity_of
 from rendezvous_raft.tls.revocation import read_lists
 
-GUIDE = (Path(__file__).resolve().parents[2] / "deploy/README.md").read_text(encoding="utf-8")
+GUIDE = (Path(__file__).resolve().parents[2] / "docs/machines.md").read_text(encoding="utf-8")
 THREE = "--member eu-1=10.0.1.10@eu --member us-1=10.0.2.10@us --member ap-1=10.0.3.10@ap"
 WATCHES = """
 [[watch]]

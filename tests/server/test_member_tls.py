@@ -289,7 +289,7 @@ def test_refusals_are_counted_and_logged() -> None:
 
 @pytest.mark.slow
 async def test_the_steps_that_replace_the_authority_of_clients(tmp_path: Path) -> None:
-    """Those of deploy/README.md, without a restart of the node."""
+    """Those of docs/certificates.md, without a restart of the node."""
     old, new = Certificates(tmp_path / "old"), Certificates(tmp_path / "new")
     old_ca, new_ca = old.authority.file.read_bytes(), new.authority.file.read_bytes()
     settings = {key: file for key, file in old.settings("n1").items() if key.startswith("grpc")}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-PAGE = Path(__file__).parents[2] / "docs" / "own-database.md"
+PAGE = Path(__file__).parents[2] / "docs" / "routing.md"
 
 
 def write_router(directory):

@@ -30,7 +30,7 @@ _CAUSES = {
 }
 _UNKNOWN = "Rendezvous does not know which writes it needs"
 _PAGE = "docs/outside-requests.md"
-_PAGES = {Reason.OWN_TRANSACTION: "docs/own-database.md"}
+_PAGES = {Reason.OWN_TRANSACTION: "docs/routing.md"}
 
 
 def note_read(

@@ -14,7 +14,7 @@ DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 
 
 def test_settings_in_the_deploy_guide_are_accepted(tmp_path: Path) -> None:
-    guide = (DEPLOY / "README.md").read_text(encoding="utf-8")
+    guide = (DEPLOY.parent / "docs/machines.md").read_text(encoding="utf-8")
     example = re.search(r"```toml\n(.*?)```", guide, re.DOTALL)
     assert example is not None
     authority = Authority.open(tmp_path / "tls", cluster_id="shop")

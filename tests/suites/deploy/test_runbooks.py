@@ -36,7 +36,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 ROOT = Path(__file__).resolve().parents[3]
 GUIDE = "".join(
-    (ROOT / page).read_text(encoding="utf-8") for page in ("deploy/README.md", "docs/recovery.md")
+    (ROOT / page).read_text(encoding="utf-8")
+    for page in ("deploy/README.md", "docs/machines.md", "docs/members.md", "docs/recovery.md")
 )
 NAMES = ("eu-1", "us-1", "ap-1")
 COMMAND_TIMEOUT_S = 30.0

@@ -1,4 +1,4 @@
-"""The router in docs/own-database.md reads the replica, and never writes to it.
+"""The router in docs/routing.md reads the replica, and never writes to it.
 
 The replica is a stand-in: the primary's file of SQLite, opened read-only.
 """

@@ -5,11 +5,13 @@ from __future__ import annotations
 import shlex
 
 import pytest
-from printed_commands import GUIDE
+from printed_commands import GUIDE, Page
 from shop_cluster import MEMBERS, PRIMARY, REPLICA, STEPS, operate, run_with_next
 
 pytestmark = pytest.mark.slow
 
+CHANGES, OPERATION = Page("docs/members.md"), Page("docs/operate.md")
+CERTIFICATES, REVOKE = Page("docs/certificates.md"), "Revoke a certificate of `cluster create`"
 AS_APPLICATION = "shop/post-service/env rendezvous"
 APPLICATION = f"""
 from redis import Redis
@@ -27,14 +29,15 @@ def invocations(shop):
 
 
 def test_every_section_with_commands_has_a_test():
-    others = ("Start with one machine", "Change the members", "Certificates", "Monitors", "Upgrade")
-    assert {title for title in GUIDE.sections if GUIDE.blocks(title)} == {*STEPS, *others}
+    assert {title for title in GUIDE.sections if GUIDE.blocks(title)} == {*STEPS, "Monitors"}
+    changes = {title for title in CHANGES.sections if CHANGES.blocks(title)}
+    assert changes == {"Start with one machine", "Change the members"}
 
 
 def test_one_machine_grows_to_three_and_a_member_is_replaced(site):
     for name, address in {**MEMBERS, "ap-2": "10.0.3.11"}.items():
         site.boot(name, address)
-    first, more = GUIDE.commands("Start with one machine")
+    first, more = CHANGES.commands("Start with one machine")
     run_with_next(site, first)
     operate(site, "rendezvous branch register --service posts --region eu --request early")
     run_with_next(site, more)
@@ -42,7 +45,7 @@ def test_one_machine_grows_to_three_and_a_member_is_replaced(site):
 
     site.operator.run("rendezvous cluster create shop --member ap-2=10.0.3.11@ap")
     site.operator.run("shop/ap-2/install.sh root@10.0.3.11")
-    for command in GUIDE.commands("Change the members"):
+    for command in CHANGES.commands("Change the members"):
         operate(site, command)
     members = operate(site, "rendezvous cluster members")
     assert (members.count("\tvoter"), "ap-1" in members) == (3, False)
@@ -77,7 +80,8 @@ def test_a_machine_refuses_a_second_member(shop):
 
 
 def test_a_monitor_finds_a_marker_with_the_printed_permissions(shop):
-    permissions, probe, audit = GUIDE.commands("Monitors")
+    (permissions,) = GUIDE.commands("Monitors")
+    audit, probe = OPERATION.commands("Diagnose a stuck replica")
     shop.operate(GUIDE.inline("Monitors", "curl") + " --fail")
     assert shop.operate(f"echo {shlex.quote(permissions)} | redis-cli -h {REPLICA}") == "OK\n"
     shop.operate(f"redis-cli -h {PRIMARY} set rendezvous:BRANCH_ID 1")
@@ -91,7 +95,7 @@ def test_a_monitor_finds_a_marker_with_the_printed_permissions(shop):
 
 def test_a_certificate_is_revoked_without_a_restart(shop):
     operator, before = shop.site.operator, invocations(shop)
-    for command in GUIDE.commands("Certificates"):
+    for command in CERTIFICATES.commands(REVOKE):
         operator.run(command)
     for address in MEMBERS.values():
         register = f"{AS_APPLICATION} request register --endpoints {address}:7600"
@@ -99,5 +103,5 @@ def test_a_certificate_is_revoked_without_a_restart(shop):
     assert invocations(shop) == before
 
     operator.run("rm shop/certs/post-service.pem")
-    operator.run(GUIDE.inline("Certificates", "rendezvous cluster create"))
+    operator.run(CERTIFICATES.inline(REVOKE, "rendezvous cluster create"))
     operator.run(f"{AS_APPLICATION} request register")

@@ -31,10 +31,11 @@ def old_shop(site):
 
 def test_an_old_application_works_throughout_the_upgrade(old_shop, record_property):
     shop, operator = old_shop, old_shop.site.operator
-    (health,) = GUIDE.commands("Upgrade")
+    page, title = Page("docs/upgrading.md"), "Machines from `cluster create`"
+    (health,) = page.commands(title)
     with shop.under_load(record_property, sdk="/site/previous") as load:
         shop.operate("rendezvous snapshot save cluster.backup")
-        operator.run(GUIDE.inline("Upgrade", "rendezvous cluster create"))
+        operator.run(page.inline(title, "rendezvous cluster create"))
         for upgraded, install in enumerate(GUIDE.commands("Install the machines")):
             assert [shop.status(name).version for name in MEMBERS].count(VERSION) == upgraded
             operator.run(install)

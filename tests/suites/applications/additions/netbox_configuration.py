@@ -1,4 +1,4 @@
-"""The configuration of NetBox, with a replica and the router of docs/own-database.md."""
+"""The configuration of NetBox, with a replica and the router of docs/routing.md."""
 
 from __future__ import annotations
 

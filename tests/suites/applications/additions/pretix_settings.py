@@ -10,7 +10,7 @@ from pretix.settings import DATABASE_ROUTERS, DATABASES
 
 
 class TasksReadTheReplica:
-    """Added routing, as in docs/own-database.md. The pages use only the routing of pretix."""
+    """Added routing, as in docs/routing.md. The pages use only the routing of pretix."""
 
     def db_for_read(self, *_, **__):
         return "default" if connections["default"].in_atomic_block else "replica"
