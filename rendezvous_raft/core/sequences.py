@@ -39,8 +39,8 @@ class InSequence:
         """Adds branches. Their sequence numbers must be higher than all before."""
         blocks = self._blocks
         numbered = [(sequence, branch) for branch in branches for sequence in branch.sequences]
-        if len(branches) > 1:
-            numbered.sort(key=itemgetter(0))  # the branches of runs take turns
+        if len(numbered) > 1:
+            numbered.sort(key=itemgetter(0))  # runs take turns, and closes reorder their members
         for sequence, branch in numbered:
             block = blocks.get(sequence // BLOCK_LEN)
             if block is None:

@@ -189,7 +189,8 @@ def run(seed, seen):
         if capture:  # It has the state of three commands ago.
             rows, (digest, part) = list(capture[0].rows()), capture[2:]
             assert list(capture[1].rows()) == part
-            assert snapshot.digest(reloaded(rows, limits).state) == digest
+            loaded = reloaded(rows, limits).state
+            assert (snapshot.digest(loaded), check_basic(loaded)) == (digest, [])
             seen[seed % 2, "run" in [row[0] for row in rows]] += 1
             capture[0].close()
             capture[1].close()
