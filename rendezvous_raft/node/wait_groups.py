@@ -183,8 +183,12 @@ class WaitGroups:
             self._leave(part)
             return
         if part.since_s or self._set_aside(state, part):
+            later: list[_Part] = []
             for request_ids in self._divisions(state, part):
-                self._decide(self._split(part, request_ids))
+                decide = self._decide if self._slicer.take() else later.append
+                decide(self._split(part, request_ids))
+            if later:  # the state may change before their turn, so they need another look
+                self._slicer.run_soon(map(self._look, later))
 
     def _set_aside(self, state: State, part: _Part) -> bool:
         """Takes out the waits that cannot be evaluated with others. Returns whether any remain."""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from contextlib import aclosing
 
 import pytest
 from execute_stream import Stream
 from node_bench import key
 
-from chaos.benches.virtual_time import advance, settle
+from chaos.benches.virtual_time import advance, settle, turns
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.core.commands import CloseRun, CoverRegions
@@ -23,6 +24,7 @@ from rendezvous_raft.node.calls import (
     RunOfBranches,
     SubscriptionKey,
 )
+from rendezvous_raft.protocol.slices import STEPS_MAX
 
 REQUESTS = [f"r{number:02}" for number in range(12)]
 IMMEDIATE, BLOCKED = types_pb2.WAIT_OUTCOME_IMMEDIATE, types_pb2.WAIT_OUTCOME_BLOCKED
@@ -139,6 +141,27 @@ async def test_a_group_beyond_the_limit_fills_the_room_that_is_left():
     await stream.send(*map(wait, range(12), REQUESTS))
     assert outcomes(stream) == dict.fromkeys(range(9, 12), "overloaded")
     await stream.end()
+
+
+async def test_a_group_of_lone_requests_takes_turns_with_other_work(stream):
+    lone, ended = [f"lone{number}" for number in range(5 * STEPS_MAX)], []
+    shapes = [{"service": "post", "regions": ["us"], "tag": tag} for tag in "ab"]
+    specs = [{"branch_id": f"post0-{one}", **shapes[n % 2]} for n, one in enumerate(lone)]
+    await stream.send(
+        *(
+            pb.ExecuteItem(sequence=2000, register_branch={"request_id": one, "branch": spec})
+            for one, spec in zip(lone, specs, strict=True)
+        )
+    )
+    await advance(0.1)
+    stream.book.wait_done = lambda *_, **__: ended.append(turns())
+    for region in "eu", "us":  # the first waits are over at once, and the others after the close
+        await stream.send(*(wait(n, one, region=region) for n, one in enumerate(lone)))
+    await stream.send(close(lone))
+    await advance(0.1)
+    assert outcomes(stream) == dict.fromkeys(range(len(lone)), BLOCKED)
+    assert len(ended) == 2 * len(lone)
+    assert max(Counter(ended).values()) <= 2 * STEPS_MAX
 
 
 async def test_closes_of_several_runs_in_turn_keep_the_runs_and_their_outcomes(stream):
