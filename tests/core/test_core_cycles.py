@@ -11,7 +11,8 @@ from collections.abc import Iterator
 import pytest
 from core_builders import FOREVER_MS, Log, branch, scope
 
-from rendezvous_raft.core import snapshot
+from rendezvous_raft.core import batches, snapshot
+from rendezvous_raft.core.commands import RUNS_VERSION, CloseBranches, CloseRun
 from rendezvous_raft.core.model import Request
 
 
@@ -32,6 +33,10 @@ def history() -> Log:
         log.add(branch(f"a{number}", "eu", "us", tag="t"), request_id=request_id)
         log.add(branch(f"b{number}", parent=f"a{number}", zone="z"), request_id=request_id)
         log.begin_wait(f"l{number}", scope("post", region="eu"), request_id=request_id)
+    members = tuple(f"m{number:02}" for number in range(12))
+    log.activate(RUNS_VERSION)
+    log.apply(batches.of_run(b"run", members, members, (branch("", "eu"),), at_ms=0, caller=""))
+    log.apply(CloseBranches(b"half", CloseRun(members[:6], "eu"), 0))
     log.join("m1")
     log.join("m2")
     log.close("a1", "eu")
@@ -56,7 +61,7 @@ def test_a_state_that_is_dropped_needs_no_collector() -> None:
     capture = snapshot.Capture(log.machine)
     read_back = snapshot.load(iter(list(capture.rows())))
     capture.close()
-    assert requests_alive() == 40
+    assert requests_alive() == 2 * (20 + 2)  # two runs
     del log, read_back, capture
     assert requests_alive() == 0
     assert gc.collect() == 0

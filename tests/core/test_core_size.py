@@ -8,14 +8,24 @@ import subprocess
 import sys
 import tracemalloc
 from collections.abc import Callable
+from itertools import islice, product
 from typing import Any
 
 import msgpack
 import pytest
 
-from rendezvous_raft.core import model, snapshot
-from rendezvous_raft.core.commands import Close, CloseBranches, NewBranch, RegisterBranches
+from rendezvous_raft.core import batches, model, snapshot
+from rendezvous_raft.core.commands import (
+    RUNS_VERSION,
+    Close,
+    CloseBranches,
+    CloseRun,
+    ExpireRequests,
+    NewBranch,
+    RegisterBranches,
+)
 from rendezvous_raft.core.machine import StateMachine
+from rendezvous_raft.core.runs import RUN_BRANCHES_MAX, RUN_MIN
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.replication.codec import decode_command, encode_command
 from rendezvous_raft.types import BranchId, BranchKind, CommandId, RequestId
@@ -65,6 +75,25 @@ SETTLED = {
     "unique names": {"content": lambda n: {k: v * 12 for k, v in unique_names(n).items()}},
 }
 """The arguments of `measure_settled` for each case."""
+RUNS = {
+    "short runs": {"length": RUN_MIN},
+    "long runs": {"length": 175},
+    "long runs, restored": {"length": 175, "is_restored": True},
+    "long runs of wide branches": {"length": 175, "content": wide},
+    "long runs with many branches": {"length": 175, "writes": RUN_BRANCHES_MAX},
+    "runs that fell into short ones": {"length": 175, "closed_together": RUN_MIN},
+    "runs that fell into requests": {"length": 175, "closed_together": 1},
+    "open short runs": {"length": RUN_MIN, "closed": False},
+    "open long runs": {"length": 175, "closed": False},
+}
+"""The arguments of `measure_runs` for each case."""
+THIN_RUNS = {
+    "short runs, restored": {"length": RUN_MIN, "is_restored": True},
+    "short runs of wide branches": {"length": RUN_MIN, "content": wide},
+    "short runs with many branches": {"length": RUN_MIN, "writes": RUN_BRANCHES_MAX},
+    "runs that have shrunk": {"length": 60, "kept": RUN_MIN},
+}
+"""Cases in which few members share the objects of a run, or the gaps in the tables."""
 SETTLED_REQUESTS = 350
 """With so many entries, a dict has just grown."""
 
@@ -98,6 +127,68 @@ def test_a_request_that_has_settled_takes_no_more_than_it_counts(case: str, size
 def test_an_ordinary_settled_request_counts_as_less_than_600_bytes(sizes: Any) -> None:
     """The memory in docs/planning.md follows from this."""
     assert sizes["ordinary"][0] / SETTLED_REQUESTS < 600
+
+
+@pytest.mark.parametrize("case", RUNS)
+@pytest.mark.slow
+@pytest.mark.xdist_group("sizes")
+def test_the_members_of_runs_take_no_more_than_they_count(case: str, sizes: Any) -> None:
+    estimated, real = sizes[case]
+    assert estimated / 6 < real <= estimated
+
+
+@pytest.mark.parametrize("case", THIN_RUNS)
+@pytest.mark.slow
+@pytest.mark.xdist_group("sizes")
+def test_the_shortest_runs_stay_within_the_factor_of_two(case: str, sizes: Any) -> None:
+    estimated, real = sizes[case]
+    assert estimated / 2 < real < estimated * 2
+
+
+def measure_runs(
+    *,
+    length: int,
+    content: Any = ordinary,
+    writes: int = 1,
+    closed: bool = True,
+    closed_together: int = 0,
+    kept: int = 0,
+    caller: str = "",
+    is_restored: bool = False,
+) -> Any:
+    """Registers runs, and closes them in each region. With `kept`, all other members expire."""
+    machine, shape = StateMachine(), NewBranch("", **content(0))
+    machine.state.version, step = RUNS_VERSION, closed_together or length
+
+    def apply(command: Any) -> None:
+        machine.apply(decode_command(encode_command(command)))
+        machine.state.answers.forget(0, 1)
+
+    def add_run(first: int) -> None:
+        ids = tuple(f"{number:026d}" for number in range(first, first + length))
+        for write in range(writes):
+            column = tuple(f"{write}-{one}" for one in ids)
+            apply(batches.of_run(b"", ids, column, (shape,), at_ms=0, caller=""))
+            assert machine.state.requests.stored(ids[0]).request_ids == ids
+            for start, region in product(range(0, length, step), shape.regions if closed else ()):
+                closes = CloseRun(column[start : start + step], region)
+                apply(CloseBranches(b"", closes, 1_000, caller))
+        if kept:
+            keep = (*islice(machine.state.requests, first // length * kept), *ids[:kept])
+            apply(ExpireRequests(b"", 0, 0, 0, keep, length))
+
+    gc.collect()
+    tracemalloc.start()
+    for number in range(SETTLED_REQUESTS // (kept or length)):
+        add_run(number * length)
+    if is_restored:
+        machine = snapshot.load(msgpack.unpackb(msgpack.packb([*snapshot.rows(machine.state)])))
+    gc.collect()
+    real, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert SETTLED_REQUESTS - RUN_MIN < len(machine.state.requests) <= SETTLED_REQUESTS
+    assert bool(machine.state.branches_open) != closed
+    return machine.state.size_bytes, real
 
 
 def measure_settled(
@@ -178,4 +269,5 @@ if __name__ == "__main__":
     model.UNPACKED_BYTES_MAX = 0
     measured = {name: measure(*case) for name, case in CASES.items()}
     measured |= {name: measure_settled(**case) for name, case in SETTLED.items()}
+    measured |= {name: measure_runs(**case) for name, case in (RUNS | THIN_RUNS).items()}
     json.dump(measured, sys.stdout)

@@ -7,130 +7,25 @@ nothing of either form.
 
 from __future__ import annotations
 
-import random
 from collections import Counter
 from dataclasses import replace
 
 import msgpack
 import pytest
-from support.builders import branch
+from support.crowds import AT_MS, Crowds
 
-from chaos.semantics.memory import DIGITS, ulid
 from chaos.semantics.parts import parts, singly
 from chaos.semantics.reference import Reference, differences
-from rendezvous_raft.core import batches, queries, snapshot
 from rendezvous_raft.core import commands as c
+from rendezvous_raft.core import hand_over, queries, snapshot
 from rendezvous_raft.core.events import RunChanged
 from rendezvous_raft.core.invariants import check_basic
 from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.past import ANY_TAG
-from rendezvous_raft.core.results import BranchesRegistered
+from rendezvous_raft.core.results import BranchesRegistered, Nothing, Reason, Rejected
+from rendezvous_raft.core.runs import Run
 from rendezvous_raft.protocol.limits import StateLimits
+from rendezvous_raft.protocol.shard_map import HOME, Shard, ShardState
 from rendezvous_raft.replication.codec import decode_command, encode_command
-
-AT_MS = 1_800_000_000_000
-SHAPES = (
-    branch("", "eu", "us"),
-    branch("", "eu", "us"),
-    branch("", "eu", tag="t"),
-    branch("", "eu", "us", service="media"),
-    branch("", service="media"),
-    branch("", "us", monitored=False),
-)
-FOREVER_MS = 10**9
-
-
-class Crowds:
-    """Draws commands about many similar requests, and now and then an odd one among them."""
-
-    def __init__(self, seed, state):
-        self.rng, self.state, self.number = random.Random(seed), state, 0
-        self.crowds, self.columns = [], []
-
-    def new_id(self, prefix, kind):
-        self.number += 1
-        if kind == "chosen":
-            return f"{prefix}c{self.number:05}"
-        # Ids from the past meet the ranges of dropped requests.
-        time_ms = AT_MS + (self.rng.randrange(self.number) if kind == "old" else self.number)
-        tail = "".join(DIGITS[self.number >> 5 * place & 31] for place in range(3))
-        return prefix + ulid(time_ms)[:-3] + tail
-
-    def some_of(self, ids):
-        rng = self.rng
-        start = rng.randrange(len(ids))
-        return rng.choice(
-            (
-                ids,
-                ids,
-                ids[start:],
-                ids[: start + 1],
-                rng.sample(ids, rng.randint(1, len(ids))),
-                [one for one in ids if one != ids[start]] or ids,
-                [*ids, ids[start]],
-            )
-        )
-
-    def register(self, command_id):
-        rng, registrations = self.rng, []
-        for _ in range(rng.choice((1, 1, 2))):
-            kind = rng.choice(("new", "new", "new", "chosen", "old"))
-            if self.crowds and rng.random() < 0.35:
-                request_ids = self.some_of(rng.choice(self.crowds[-4:]))
-            else:
-                request_ids = [self.new_id("", kind) for _ in range(rng.randint(3, 14))]
-                if self.crowds and rng.random() < 0.2:
-                    request_ids[rng.randrange(3)] = rng.choice(rng.choice(self.crowds))
-                self.crowds.append(request_ids)
-            shapes = rng.choices(SHAPES, k=rng.choice((1, 1, 1, 2)))
-            columns = [[self.new_id(f"{s.service}-", kind) for _ in request_ids] for s in shapes]
-            if self.columns and rng.random() < 0.2:
-                odd = rng.choice((*rng.choice(self.columns), self.new_id("post-", "chosen")))
-                columns[0][rng.randrange(len(request_ids))] = odd
-            self.columns += columns
-            for request_id, *ids in zip(request_ids, *columns, strict=True):
-                branches = tuple(map(batches.with_id, shapes, ids))
-                registrations.append(c.RegisterBranches(b"", request_id, branches, 0))
-        at_ms, caller = AT_MS + self.number, rng.choice(("", "api"))
-        return batches.merge(command_id, registrations, at_ms=at_ms, caller=caller, bytes_max=2**20)
-
-    def close(self, command_id):
-        rng = self.rng
-        still_open = [ids for ids in self.columns if self.is_open(ids[len(ids) // 2])]
-        columns = rng.choices((still_open or self.columns)[-4:], k=rng.choice((1, 1, 2)))
-        branch_ids = tuple(one for ids in columns for one in self.some_of(ids))
-        region = rng.choice(("eu", "eu", "eu", "us", "us", "us", "ap", ""))
-        closes = c.CloseRun(
-            branch_ids, region, not region and rng.random() < 0.5, rng.random() < 0.7
-        )
-        sent = closes if rng.random() < 0.8 else tuple(closes)
-        return c.CloseBranches(command_id, sent, AT_MS + self.number, rng.choice(("", "", "ops")))
-
-    def is_open(self, branch_id):
-        return branch_id in self.state.branches and self.state.branches[branch_id].open_mask
-
-    def draw(self, command_id):
-        rng, chosen = self.rng, self.rng.random()
-        if not self.columns or chosen < 0.22:
-            return self.register(command_id)
-        if chosen < 0.7:
-            return self.close(command_id)
-        keep = tuple(rng.sample(self.crowds[0] + self.crowds[-1], rng.choice((0, 0, 2))))
-        most, tombstone_ms = rng.choice((5, 9, 1000)), rng.choice((0, FOREVER_MS))
-        request_id, branch_id = rng.choice(self.crowds[-1]), rng.choice(self.columns[-1])
-        open_ms, at_ms = rng.choice((0, FOREVER_MS, FOREVER_MS)), AT_MS + self.number
-        return rng.choice(
-            (
-                *[c.ExpireRequests(command_id, 0, open_ms, tombstone_ms, keep, most)] * 4,
-                c.EvictRequests(command_id, 0, keep, rng.choice((0, 2, 6)), tombstone_ms, 10**6),
-                c.Pulse(command_id, rng.choice((1, 1, 70_000))),
-                c.CoverRegions(command_id, (("post", rng.choice(("us", "ap")), ANY_TAG),), at_ms),
-                c.LookUpBranches(
-                    command_id, (c.WantedBranch(branch_id, request_id, "post"),), at_ms
-                ),
-                c.BeginWait(command_id, "lease", request_id, "n1", c.Scope(zone=""), 1000),
-            )
-        )
 
 
 def apply_apart(machine, command):
@@ -173,14 +68,9 @@ def run(seed, seen):
     ]
     for step in range(36):
         command = start.pop(0) if start else crowds.draw(b"c%d" % step)
-        applied = together.apply(decode_command(encode_command(command)))
-        result, events = apply_apart(apart, command)
-        assert getattr(applied.result, "unusual", applied.result) == result
-        assert singly(applied.events) == events
-        runs = [one for one in applied.events if isinstance(one, RunChanged)]
-        seen.update(tuple(type(event).__name__ for event in one.events) for one in runs)
+        result = apply_to_both((together, apart), command, seen)
         if reference:
-            assert reference.apply(command) == applied.result
+            assert reference.apply(command) == result
         if step % 3 < 2:
             continue
         assert facts(together) == facts(apart)
@@ -200,6 +90,18 @@ def run(seed, seen):
         captures = snapshot.Capture(together), snapshot.PartCapture(together, 0, 1)
         capture = *captures, snapshot.digest(apart.state), list(of_apart.rows())
         of_apart.close()
+
+
+def apply_to_both(machines, command, seen):
+    """Applies a command with and without runs, and returns the first result."""
+    together, apart = machines
+    applied = together.apply(decode_command(encode_command(command)))
+    result, events = apply_apart(apart, command)
+    assert getattr(applied.result, "unusual", applied.result) == result
+    assert singly(applied.events) == events
+    runs = [one for one in applied.events if isinstance(one, RunChanged)]
+    seen.update(tuple(type(event).__name__ for event in one.events) for one in runs)
+    return applied.result
 
 
 @pytest.mark.parametrize(
@@ -222,3 +124,75 @@ def test_runs_equal_their_members(seeds):
     }
     assert seen[1, True], "a snapshot of version 9 has runs"
     assert not seen[0, True], "a member of 0.11.0 can read every snapshot of version 8"
+
+
+class ShardPair:
+    """One shard twice: with runs, and without."""
+
+    def __init__(self, identity, seen):
+        self.machines = self.together, self.apart = StateMachine(), StateMachine()
+        self.seen, self.commands = seen, 0
+        self.apply(c.ActivateVersion, c.RUNS_VERSION)
+        self.apply(c.BeginPast, f"{identity:x}", AT_MS, AT_MS, 10)
+
+    def apply(self, make, *fields):
+        self.commands += 1
+        result = apply_to_both(self.machines, make(b"c%d" % self.commands, *fields), self.seen)
+        self.seen.update(getattr(one, "reason", None) for _, one in getattr(result, "unusual", ()))
+        return result
+
+    def live(self, crowds, count):
+        for _ in range(count):
+            self.apply(crowds.draw)
+        assert facts(self.together) == facts(self.apart)
+        # An id that two shards have used can have expired in one of them.
+        assert all("alive and expired" in one for one in check_basic(self.together.state))
+
+    @property
+    def has_run(self):
+        requests = self.together.state.requests
+        return any(isinstance(requests.stored(one), Run) for one in requests)
+
+
+def retire_a_shard(seed, seen):
+    home, shard = ShardPair(1, seen), ShardPair(18, seen)
+    states = ShardState.JOINING, ShardState.DRAINING, ShardState.RETIRING
+    puts = Shard(HOME, ShardState.ACTIVE, 1), *(Shard("s2", state, 18) for state in states)
+    for version, put in enumerate(puts):
+        assert home.apply(c.PutShard, version, put, 0) == Nothing()
+    assert shard.apply(c.CopyShardMap, home.apart.state.sharding.map, 18) == Nothing()
+    # Both count from the same number, so they choose some branch ids twice.
+    at_home = Crowds(seed, home.apart.state, (HOME, "s2"))
+    at_shard = Crowds(-1 - seed, shard.apart.state, ("s2", "s3", HOME))
+    home.live(at_home, 8)
+    shard.live(at_shard, 14)
+    assert shard.apply(c.SealShard, "s2") == Nothing()
+    parts_of = [[*hand_over.parts(one.state, 2000)] for one in shard.machines]
+    assert parts_of[0] == parts_of[1]
+    seen["hand-over of a run"] += shard.has_run
+    seen["adoption beside a run"] += home.has_run
+    assert isinstance(shard.apply(at_shard.close), Rejected)
+    for part in parts_of[0]:
+        assert home.apply(c.AdoptPart, part, AT_MS) == Nothing()
+    assert set(shard.together.state.requests) <= set(home.together.state.requests)
+    requests = home.together.state.requests
+    seen["shared id"] += any(one.doubt for one in requests.values() if "s2" not in one.request_id)
+    at_shard.state = home.apart.state
+    home.live(at_shard, 10)
+
+
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 400), marks=pytest.mark.long)])
+def test_runs_equal_their_members_in_shards_and_across_a_hand_over(seeds):
+    seen = Counter()
+    for seed in seeds:
+        try:
+            retire_a_shard(seed, seen)
+        except AssertionError as error:
+            pytest.fail(f"seed {seed}: {error}")
+    assert set(+seen) >= {
+        Reason.WRONG_SHARD,
+        "hand-over of a run",
+        "adoption beside a run",
+        "shared id",
+        ("BranchClosed", "RequestSettled"),
+    }
