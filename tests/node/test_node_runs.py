@@ -6,25 +6,33 @@ import asyncio
 import random
 from collections import Counter
 from contextlib import aclosing
+from functools import partial
 
 import pytest
 from execute_stream import Stream
-from node_bench import key
+from node_bench import LOCAL, branch, key, scope, ulid
 
 from chaos.benches.virtual_time import advance, settle, turns
+from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
-from rendezvous_raft.core.commands import CloseRun, CoverRegions
+from rendezvous_raft.core import batches
+from rendezvous_raft.core.commands import Barrier, CloseBranches, CloseRun, CoverRegions
 from rendezvous_raft.core.past import ANY_TAG
 from rendezvous_raft.core.runs import Run
+from rendezvous_raft.core.shards import Sharding
 from rendezvous_raft.node import conditions
 from rendezvous_raft.node.calls import (
     BranchClosing,
     DescriptionQuery,
     RunOfBranches,
     SubscriptionKey,
+    WaitAnswer,
+    WaitQuery,
 )
+from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.protocol.slices import STEPS_MAX
+from rendezvous_raft.types import WaitOutcome
 
 REQUESTS = [f"r{number:02}" for number in range(12)]
 IMMEDIATE, BLOCKED = types_pb2.WAIT_OUTCOME_IMMEDIATE, types_pb2.WAIT_OUTCOME_BLOCKED
@@ -136,6 +144,67 @@ async def test_a_drain_ends_every_wait_of_a_group(stream):
     assert outcomes(stream) == dict.fromkeys(range(12), "draining")
 
 
+async def test_a_group_ends_when_its_requests_belong_to_another_shard(stream):
+    await stream.send(*map(wait, range(12), REQUESTS))
+    sharding = stream.engine.machine.state.sharding = Sharding("s2")
+    await stream.engine.propose(Barrier(b"sharded"), deadline_s=1e9)
+    await settle()
+    assert outcomes(stream) == dict.fromkeys(range(12), "wrong_shard")
+    own = [request_id_in("s2", ulid(1_700_000_000_000 + number)) for number in range(12)]
+    await stream.send(series(own))
+    await advance(0.1)
+    await stream.send(*map(wait, range(20, 32), own))
+    assert stream.node.statistics().waits_in_progress == 12
+    sharding.sealed_at = 1
+    await stream.engine.propose(Barrier(b"sealed"), deadline_s=1e9)
+    await settle()
+    assert [*outcomes(stream).values()] == ["wrong_shard"] * 24
+
+
+class Caller(dict):
+    """The `GroupCaller` of a node without an API. It has the end of each wait."""
+
+    def __init__(self, bench):
+        self.bench = bench
+
+    def answered(self, request_ids, query, answer):
+        self.update(dict.fromkeys(request_ids, answer))
+
+    def left(self, request_id, earlier):
+        begun = self.bench.node.begin_wait(earlier.query, earlier.deadline_s, earlier)
+        if isinstance(begun, WaitAnswer):
+            self[request_id] = begun
+        else:
+            begun.on_end = partial(self.__setitem__, request_id)
+
+
+def blocked_group(bench):
+    ids, shapes, ends = tuple(REQUESTS), (branch("", "us"),), Caller(bench)
+    bench.elsewhere(batches.of_run(b"run", ids, ids, shapes, at_ms=0, caller=""))
+    query = WaitQuery("r00", scope(region="us"), 5, freshness=LOCAL, cut_off_patience_s=0)
+    assert bench.node.begin_waits(query, dict.fromkeys(ids, (0, ())), bench.deadline_s, ends)
+    return ends
+
+
+async def test_a_snapshot_releases_the_waits_of_a_group_whose_branches_it_has_closed(bench):
+    ends, bench.engine.lagging = blocked_group(bench), True
+    bench.elsewhere(CloseBranches(b"close", CloseRun(tuple(REQUESTS[:5]), "us"), 0))
+    bench.engine.catch_up_by_snapshot()
+    await advance(1)
+    assert {one: end.was_released for one, end in ends.items()} == dict.fromkeys(REQUESTS[:5], True)
+    await advance(5)
+    assert [ends[one].outcome for one in REQUESTS[5:]] == [WaitOutcome.TIMED_OUT] * 7
+    bench.nothing_is_left()
+
+
+async def test_a_node_that_is_cut_off_sends_the_waits_of_a_group_back(bench):
+    ends, bench.engine.cut_off = blocked_group(bench), "no leader"
+    await bench.node.keep_house()
+    await advance(1)
+    assert [*map(type, ends.values())] == [errors.NoLeader] * 12
+    bench.nothing_is_left()
+
+
 async def test_a_group_beyond_the_limit_fills_the_room_that_is_left():
     stream = await opened(waiters_max=9)
     await stream.send(*map(wait, range(12), REQUESTS))
@@ -189,8 +258,8 @@ async def test_subscribers_get_the_same_events_with_and_without_runs(stream, ser
 
     async def follow(name, selection):
         events[name] = []
-        async with aclosing(stream.node.subscribe(selection)) as batches:
-            async for batch in batches:
+        async with aclosing(stream.node.subscribe(selection)) as parts:
+            async for batch in parts:
                 events[name] += batch
 
     keys = {"plain": key("post", "us"), "runs": SubscriptionKey("post", "us", takes_runs=True)}
