@@ -8,9 +8,10 @@ them could have failed.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from chaos.semantics.parts import singly
 from chaos.simulation.electorate import Electorate, NodeRecord
 from chaos.simulation.stable_log import StableLog, WrittenEntry
 from rendezvous_raft.core import snapshot
@@ -21,8 +22,10 @@ from rendezvous_raft.core.commands import (
     RegisterMany,
     RegisterRequest,
 )
+from rendezvous_raft.core.invariants import check_basic
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
+from rendezvous_raft.core.runs import Run
 from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.replication.codec import decode_entry
 from rendezvous_raft.replication.machines import CodecError
@@ -91,6 +94,8 @@ class Judge:
     """Commands of which a client knows for certain that they have no effect."""
     withdrawn: set[str] = field(default_factory=set)
     """Branches whose part of a `RegisterMany` was given up before the command was sent."""
+    runs_loaded: int = 0
+    """How many of the snapshots that nodes have loaded had a run."""
     only: tuple[str, ...] = ()
     """The invariants that still count after an accident that Raft cannot survive. Empty: all."""
     _written: dict[tuple[int, int], bytes] = field(default_factory=dict)
@@ -478,7 +483,7 @@ class Judge:
         else:
             self.check(
                 "all nodes give the same answers",
-                entry.answers == answers,
+                entry.answers == answers or _without_runs(entry.answers) == _without_runs(answers),
                 f"{node.name} answers entry {index} with {answers}, others with {entry.answers}",
             )
         if index % DIGEST_INTERVAL == 0:
@@ -506,6 +511,10 @@ class Judge:
             index >= node.applied,
             f"{node.name} replaces its state at entry {node.applied} by that at {index}",
         )
+        requests = machine.state.requests
+        self.runs_loaded += any(type(requests.stored(one)) is Run for one in requests)
+        broken = check_basic(machine.state)
+        self.check("a loaded state has right indexes", not broken, f"{node.name}: {broken}")
         node.applied = index
         node.committed = max(node.committed, index)
         self.state(node, index, machine)
@@ -560,6 +569,11 @@ class Judge:
             meaningful=before < floor,
         )
         self.floor = max(self.floor, found)
+
+
+def _without_runs(answers: list[Applied]) -> list[Applied]:
+    """A node that has loaded a snapshot of an older version has no runs in its events."""
+    return [replace(answer, events=tuple(singly(answer.events))) for answer in answers]
 
 
 def _commands_in(payload: bytes) -> tuple[Command, ...]:

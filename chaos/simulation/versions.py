@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
+
+import msgpack
 
 from chaos.semantics.late_commands import AT_MS, draw_command, draw_many
 from chaos.semantics.reference import Reference, differences
@@ -25,16 +28,33 @@ from rendezvous_raft.core.commands import (
     EVIDENCE_VERSION,
     ActivateVersion,
     BeginPast,
+    CloseBranches,
+    CloseRun,
     Command,
     RegisterMany,
 )
+from rendezvous_raft.core.events import (
+    BranchClosed,
+    BranchOpened,
+    Event,
+    RequestExpired,
+    RequestOpened,
+    RunChanged,
+)
 from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.replication.codec import COMMAND_VERSION
+from rendezvous_raft.replication.codec import COMMAND_VERSION, encode_command
 from rendezvous_raft.types import CommandId
 
 PAUSE_S = 1.0
 """Average time between two bursts of commands."""
 BURST = 3
+_RUN_CHANGES: dict[type, str] = {
+    RequestOpened: "runs registered",
+    BranchOpened: "runs with a further branch",
+    BranchClosed: "runs closed in a region",
+    RequestExpired: "runs expired",
+}
+"""The name of each count in the summary, by the first event of a change."""
 
 
 class Versions:
@@ -54,6 +74,8 @@ class Versions:
         """The number of committed commands that were applied by the rules of version 3."""
         self.many_commands = 0
         """The number of committed `RegisterMany` commands."""
+        self.runs = Counter[str]()
+        """What the committed commands did to whole runs."""
         self._scheduler = scheduler
         self._hosts = hosts
         self._profile = profile
@@ -123,7 +145,7 @@ class Versions:
             return BeginPast(command_id, "", AT_MS - 60, AT_MS - 60, 10)
         if state.version >= BATCHES_VERSION and self._rng.random() < 0.3:
             return draw_many(self._rng, command_id)
-        keep = ",".join(self._facts.requests)
+        keep = ",".join(one for one in self._facts.requests if one not in self._facts.passing)
         return draw_command(self._rng, command_id, is_upgraded=is_upgraded, keep=keep)
 
     def _over(self, task: asyncio.Task[Any]) -> None:
@@ -141,7 +163,10 @@ class Versions:
             for command in judge.log[index].commands:
                 self.new_commands += machine.state.past is not None
                 self.many_commands += isinstance(command, RegisterMany)
-                found, expected = machine.apply(command).result, reference.apply(command)
+                self._check_version(command, machine.state.version)
+                applied = machine.apply(command)
+                found, expected = applied.result, reference.apply(command)
+                self._count_runs(command, applied.events)
                 if found != expected:
                     wrong.append(f"{command} gives {found}; the model has {expected}")
         wrong += differences(machine.state, reference.model)
@@ -157,3 +182,21 @@ class Versions:
             f"the cluster ends with version {machine.state.version}",
             meaningful=self.upgrades > 0,
         )
+
+    def _check_version(self, command: Command, active: int) -> None:
+        """A stand-in can decode every command, but a real old member would halt."""
+        if self._profile.old_members:
+            needed = msgpack.unpackb(encode_command(command))[0]
+            self._judge.check(
+                "no command comes before its version",
+                needed <= max(active, OLD_VERSION),
+                f"{command} of version {needed} was committed under version {active}",
+                meaningful=needed > OLD_VERSION,
+            )
+
+    def _count_runs(self, command: Command, events: Sequence[Event]) -> None:
+        if isinstance(command, CloseBranches) and isinstance(command.closes, CloseRun):
+            self.runs["commands with a run of closes"] += 1
+        for event in events:
+            if isinstance(event, RunChanged):
+                self.runs[_RUN_CHANGES[type(event.events[0])]] += 1

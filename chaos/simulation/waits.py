@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from chaos.semantics.model import Model
@@ -27,6 +29,9 @@ from rendezvous_raft import errors
 from rendezvous_raft.core.commands import Close, Scope
 from rendezvous_raft.core.results import BranchesClosed
 from rendezvous_raft.node.calls import BranchClosing, Freshness, WaitAnswer, WaitQuery
+from rendezvous_raft.node.conditions import Waiter
+from rendezvous_raft.node.node import Node
+from rendezvous_raft.node.wait_groups import Members
 from rendezvous_raft.types import (
     BranchId,
     Consistency,
@@ -65,6 +70,8 @@ class Waiters:
         rng: random.Random,
     ) -> None:
         self.released = 0
+        self.released_together = 0
+        """Those of the released waits that were still in their group."""
         self.timed_out = 0
         self._scheduler = scheduler
         self._hosts = hosts
@@ -109,13 +116,16 @@ class Waiters:
         node = process.node
         if node is None:
             return
-        branch = self._rng.choice(self._facts.branches[-12:])
-        region = self._rng.choice(branch.regions or (Region(""),))
+        if self._facts.runs and self._rng.random() < 0.5:
+            closing = BranchClosing(self._facts.draw_close_run(self._rng))
+        else:
+            branch = self._rng.choice(self._facts.branches[-12:])
+            region = self._rng.choice(branch.regions or (Region(""),))
+            closing = BranchClosing((Close(branch.branch_id, region),))
         deadline_s = process.loop.time() + self._profile.deadline_s
-        closing = BranchClosing((Close(branch.branch_id, region),))
 
         async def close() -> None:
-            self._closes[host.name].append((branch.branch_id, region))
+            self._closes[host.name] += [(one.branch_id, one.region) for one in closing.closes]
             try:
                 result, revision = await node.close_branches(closing, deadline_s=deadline_s)
             except errors.RendezvousError:
@@ -126,9 +136,12 @@ class Waiters:
 
     def _closed(self, result: BranchesClosed, revision: Revision, judge: Judge) -> None:
         _, known = judge.revisions.get(revision, (b"", None))
+        logged = known and known.result
         judge.check(
             "acknowledgements are correct",
-            known is not None and known.result == result,
+            # A node may put the closes of a call into another order.
+            isinstance(logged, BranchesClosed)
+            and Counter(logged.outcomes) == Counter(result.outcomes),
             f"a close was acknowledged at {revision}: {result}; the log says {known}",
         )
         judge.floor = max(judge.floor, revision)
@@ -138,29 +151,25 @@ class Waiters:
         node = process.node
         if node is None:
             return
-        request_id = rng.choice(self._facts.requests[-8:])
+        is_group = bool(self._facts.runs) and rng.random() < 0.5
+        request_ids = (
+            [*self._facts.runs[-1]] if is_group else [rng.choice(self._facts.requests[-8:])]
+        )
         services = rng.choice(((), (Service("post"),)))
         scope = Scope(services=services, region=rng.choice((Region(""), *REGIONS)))
-        linearizable = rng.random() < 0.5
-        floor = judge.floor
+        linearizable = not is_group and rng.random() < 0.5
+        floor = Revision(judge.floor)
         identity, history = self._contexts.setdefault(
-            request_id, (judge.electorate.history[0].identity, judge.histories)
+            request_ids[0], (judge.electorate.history[0].identity, judge.histories)
         )
         freshness = Freshness(
-            Consistency.LINEARIZABLE if linearizable else Consistency.SESSION,
-            Revision(floor),
-            identity,
+            Consistency.LINEARIZABLE if linearizable else Consistency.SESSION, floor, identity
         )
         timeout_s = rng.choice((0.0, 0.2, 2.0))
-        query = WaitQuery(request_id, scope, timeout_s, freshness=freshness)
+        query = WaitQuery(request_ids[0], scope, timeout_s, freshness=freshness)
         deadline_s = process.loop.time() + timeout_s + self._profile.deadline_s
 
-        async def wait() -> None:
-            before = process.engine.machine.revision
-            try:
-                answer = await node.wait(query, deadline_s=deadline_s)
-            except errors.RendezvousError:
-                return
+        def check(request_id: RequestId, answer: WaitAnswer, before: int) -> None:
             judge.read(f"a wait at {host.name}", floor=floor, before=before, found=answer.revision)
             judge.check(
                 "no context of another cluster is answered",
@@ -168,7 +177,19 @@ class Waiters:
                 f"{host.name} answers a wait for {request_id} of an earlier cluster: {answer}",
                 meaningful=judge.histories > 1,
             )
-            self._answered(host, query, answer)
+            self._answered(host, replace(query, request_id=request_id), answer)
+
+        async def wait() -> None:
+            checked = partial(check, before=process.engine.machine.revision)
+            if is_group:
+                members: Members = dict.fromkeys(request_ids, (floor, ()))
+                node.begin_waits(query, members, deadline_s, _Group(self, node, checked))
+                return
+            try:
+                answer = await node.wait(query, deadline_s=deadline_s)
+            except errors.RendezvousError:
+                return
+            checked(query.request_id, answer)
 
         host.run(wait, self._over)
 
@@ -212,3 +233,38 @@ class Waiters:
             f"{claim}, although {sorted(blocking - covered)} were open",
             meaningful=bool(model.of(claim.request_id)),
         )
+
+
+@dataclass(slots=True)
+class _Group:
+    """The `GroupCaller` of waits that began together. It passes each answer to `check`."""
+
+    waiters: Waiters
+    node: Node
+    check: Callable[[RequestId, WaitAnswer], None]
+
+    def answered(
+        self, request_ids: Collection[RequestId], query: WaitQuery, answer: WaitAnswer
+    ) -> None:
+        """See `GroupCaller`."""
+        del query
+        self.waiters.released_together += len(request_ids)
+        for request_id in request_ids:
+            self.check(request_id, answer)
+
+    def left(self, request_id: RequestId, earlier: Waiter) -> None:
+        """See `GroupCaller`."""
+        try:
+            begun = self.node.begin_wait(earlier.query, earlier.deadline_s, earlier)
+        except errors.RendezvousError:
+            return
+        if isinstance(begun, WaitAnswer):
+            self.check(request_id, begun)
+        else:
+            begun.on_end = partial(self._ended, request_id)
+
+    def _ended(self, request_id: RequestId, outcome: WaitAnswer | Exception) -> None:
+        if isinstance(outcome, WaitAnswer):
+            self.check(request_id, outcome)
+        elif not isinstance(outcome, errors.RendezvousError):
+            raise outcome

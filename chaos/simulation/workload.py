@@ -12,8 +12,10 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeAlias
 
+from chaos.semantics.late_commands import AT_MS
+from chaos.semantics.memory import ulid
 from chaos.semantics.parts import parts
 from chaos.simulation.host import Host
 from chaos.simulation.judge import Judge
@@ -24,9 +26,11 @@ from rendezvous_raft import errors
 from rendezvous_raft.core import batches
 from rendezvous_raft.core.commands import (
     BATCHES_VERSION,
+    RUNS_VERSION,
     Barrier,
     Close,
     CloseBranches,
+    CloseRun,
     Command,
     NewBranch,
     RegisterBranches,
@@ -34,12 +38,16 @@ from rendezvous_raft.core.commands import (
     RegisterRequest,
 )
 from rendezvous_raft.core.results import Applied
+from rendezvous_raft.core.runs import RUN_MIN
 from rendezvous_raft.types import BranchId, BranchKind, CommandId, Region, RequestId, Service
 
 REGIONS = (Region("eu"), Region("us"), Region("ap"))
 TRIES_MAX = 4
 GRACE_S = 1.0
 """Time after its deadline at which a client gives up on a call."""
+
+RunColumn: TypeAlias = dict[RequestId, NewBranch]
+"""Branches that were registered together and differ only in their ids, by their request."""
 
 
 @dataclass(slots=True)
@@ -82,6 +90,17 @@ class Facts:
     """Commands that were acknowledged."""
     created: list[RegisterRequest] = field(default_factory=list)
     """Commands that were acknowledged."""
+    runs: list[RunColumn] = field(default_factory=list)
+    passing: dict[RequestId, None] = field(default_factory=dict)
+    """The requests that may expire."""
+
+    def draw_close_run(self, rng: random.Random) -> CloseRun:
+        """Returns closes for all or some members of a recent run, in any order."""
+        run = rng.choice(self.runs[-3:])
+        ids = [branch.branch_id for branch in run.values()]
+        some = rng.choice((ids, ids, ids[1:], rng.sample(ids, rng.randint(2, len(ids)))))
+        regions = next(iter(run.values())).regions
+        return CloseRun(tuple(some), rng.choice(regions or (Region(""),)))
 
 
 class Clients:
@@ -115,7 +134,7 @@ class Clients:
 
     def begin_anew(self) -> None:
         """Forgets all requests and branches, because their cluster has lost all of its data."""
-        for known in (self.facts.requests, self.facts.branches):
+        for known in (self.facts.requests, self.facts.branches, self.facts.runs):
             known.clear()
         for acknowledged in (self.facts.registered, self.facts.closed, self.facts.created):
             acknowledged.clear()
@@ -140,8 +159,12 @@ class Clients:
             return
         chosen = self._rng.random()
         host = home if self._rng.random() < 0.8 else self._rng.choice(self._hosts)
-        if chosen < 0.2 and self._takes_many(host):
-            self._try(Write(self._draw_many()), home, host)
+        version = host.running.engine.machine.state.version if host.is_up else 0
+        if chosen < 0.2 and self._profile.batches and version >= BATCHES_VERSION:
+            draw = self._draw_run if self._profile.runs and chosen < 0.12 else self._draw_many
+            self._try(Write(draw()), home, host)
+        elif chosen < 0.35 and self.facts.runs:
+            self._try(Write(self._draw_run_closing(version)), home, host)
         elif chosen < 0.6:
             self._try(Write(self._draw_command()), home, host)
         else:
@@ -178,12 +201,6 @@ class Clients:
         region = rng.choice(branch.regions or (Region(""),))
         return CloseBranches(command_id, (Close(branch.branch_id, region),), at_ms=number)
 
-    def _takes_many(self, host: Host) -> bool:
-        """Returns whether a node would make one command of several registrations."""
-        if not (self._profile.batches and host.is_up):
-            return False
-        return host.running.engine.machine.state.version >= BATCHES_VERSION
-
     def _draw_many(self) -> RegisterMany:
         """Returns one command with several registrations, for new and known requests.
 
@@ -205,6 +222,39 @@ class Clients:
         self._judge.withdrawn.update(one.branch_id for one in registrations[0].branches)
         command_id = CommandId(b"c%06d" % number)
         return batches.merge(command_id, registrations, at_ms=number, caller="", bytes_max=2**20)
+
+    def _draw_run(self) -> RegisterMany:
+        """Returns similar registrations for new requests, or for those of the latest run.
+
+        As in `_draw_many`, the first and the last registration are only there to be given up.
+        """
+        facts, rng = self.facts, self._rng
+        if facts.runs and rng.random() < 0.3:
+            request_ids = [*facts.runs[-1]]
+        else:
+            request_ids = [RequestId(self._new_ulid()) for _ in range(rng.randint(RUN_MIN, 9))]
+            facts.requests += request_ids
+            if rng.random() < 0.5:
+                facts.passing.update(dict.fromkeys(request_ids))
+        padded = RequestId(self._new_ulid()), *request_ids, RequestId(self._new_ulid())
+        shape = self._draw_branch(0, 0)
+        branch_ids = tuple(BranchId(f"{shape.service}-{self._new_ulid()}") for _ in padded)
+        branches = [batches.with_id(shape, one) for one in branch_ids[1:-1]]
+        facts.branches += branches
+        facts.runs.append(dict(zip(request_ids, branches, strict=True)))
+        self._judge.withdrawn.add(branch_ids[0])
+        number = self.new_id()
+        command_id, at_ms = CommandId(b"c%06d" % number), AT_MS + number
+        return batches.of_run(command_id, padded, branch_ids, (shape,), at_ms=at_ms, caller="")
+
+    def _new_ulid(self) -> str:
+        """Returns an id that is later than those which have expired, as a real one would be."""
+        return ulid(AT_MS + self.new_id())
+
+    def _draw_run_closing(self, version: int) -> CloseBranches:
+        closes, number = self.facts.draw_close_run(self._rng), self.new_id()
+        sent = closes if version >= RUNS_VERSION else tuple(closes)
+        return CloseBranches(CommandId(b"c%06d" % number), sent, AT_MS + number)
 
     def _draw_branch(self, number: int, position: int) -> NewBranch:
         regions = self._rng.sample(REGIONS, self._rng.randint(0, 3))

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
+from chaos.semantics.parts import singly
 from chaos.simulation.electorate import Electorate, NodeRecord
 from chaos.simulation.faults import Faults
 from chaos.simulation.host import Environment, Host
@@ -353,7 +354,7 @@ class World:
         expired: set[str] = set()
         for index in range(2, judge.last_committed + 1):
             for command in judge.log[index].commands:
-                events = machine.apply(command).events
+                events = singly(machine.apply(command).events)
                 expired.update(e.request_id for e in events if isinstance(e, RequestExpired))
         for host in self.members():
             process = host.running
@@ -422,6 +423,9 @@ class World:
                 "upgraded members": self.versions.upgrades,
                 "commands under version 3": self.versions.new_commands,
                 "commands with several registrations": self.versions.many_commands,
+                **self.versions.runs,
+                "states with runs loaded": self.judge.runs_loaded,
+                "waits released in groups": self.waiters.released_together,
                 "syncs": sum(host.disk.syncs for host in self.hosts),
                 "process starts": sum(host.starts for host in self.hosts),
                 "halts": sum(host.halts for host in self.hosts),

@@ -18,11 +18,15 @@ from chaos.simulation.disk import DiskSpeed
 from chaos.simulation.profile import Profile, draw_profile
 from chaos.simulation.world import World
 from rendezvous_raft import errors
-from rendezvous_raft.core.model import Branch
-from rendezvous_raft.node import parked_waits
-from rendezvous_raft.node.conditions import EarlyReleases
+from rendezvous_raft.core import snapshot
+from rendezvous_raft.core.model import Branch, State
+from rendezvous_raft.core.runs import Column
+from rendezvous_raft.node import closes, parked_waits
+from rendezvous_raft.node.early_releases import EarlyReleases
 from rendezvous_raft.node.groups import GroupKeeper
 from rendezvous_raft.node.subscriptions import Subscriber
+from rendezvous_raft.node.wait_groups import WaitGroups
+from rendezvous_raft.protocol.limits import RaftTimers
 from rendezvous_raft.replication import group_commit
 from rendezvous_raft.replication.codec import decode_entry
 from rendezvous_raft.replication.group_commit import GroupCommit
@@ -260,11 +264,12 @@ def anybody_wins_an_election(patch: pytest.MonkeyPatch) -> None:
 
 def early_release_covers_every_region(patch: pytest.MonkeyPatch) -> None:
     """R6: a close in flight also releases the waits of other regions."""
+    original = EarlyReleases.released
 
-    def covers(self: EarlyReleases, branch: Branch, region: str) -> bool:
-        return any(branch.branch_id == closing for closing, _ in self._counts)
+    def released(self: EarlyReleases, branch: Branch, region: str) -> list[Any]:
+        return [one for own in branch.regions for one in original(self, branch, own)]
 
-    patch.setattr(EarlyReleases, "covers", covers)
+    patch.setattr(EarlyReleases, "released", released)
 
 
 def waits_are_not_fresh(patch: pytest.MonkeyPatch) -> None:
@@ -303,6 +308,35 @@ def members_are_not_renewed(patch: pytest.MonkeyPatch) -> None:
 def leaving_is_not_told(patch: pytest.MonkeyPatch) -> None:
     """U5.1: a stream that has ended stays a member of its group."""
     patch.setattr(GroupKeeper, "leave", lambda self, membership: None)
+
+
+def a_run_is_never_divided(patch: pytest.MonkeyPatch) -> None:
+    """A close of several members of a run closes the others too."""
+    original = State.separate
+
+    def separate(self: State, run: Any, places: Any) -> Any:
+        return run if len(places) > 1 and run.open_branches else original(self, run, places)
+
+    patch.setattr(State, "separate", separate)
+
+
+def a_snapshot_numbers_the_members_alike(patch: pytest.MonkeyPatch) -> None:
+    """The row of a run has the revision of its first member for all of them."""
+
+    def column(branch_ids: Any, revisions: Any, sequences: Any) -> Column:
+        return Column(branch_ids, revisions[:1] * len(revisions), sequences)
+
+    patch.setattr(snapshot, "Column", column)
+
+
+def a_run_of_closes_ignores_the_version(patch: pytest.MonkeyPatch) -> None:
+    """A node proposes a `CloseRun` while an old member remains."""
+    patch.setattr(closes, "RUNS_VERSION", 0)
+
+
+def a_group_shares_the_verdict_of_its_first_wait(patch: pytest.MonkeyPatch) -> None:
+    """The waits of a group stay together, although their requests have come to differ."""
+    patch.setattr(WaitGroups, "_divisions", lambda self, state, part: [[*part.request_ids]])
 
 
 Kind = Callable[[int], World]
@@ -375,6 +409,24 @@ def waiting(seed: int) -> World:
     return World(seed, profile=replace(profile, use_cases=True, think_s=0.2))
 
 
+def with_runs(seed: int) -> World:
+    """Returns a simulation in which runs form, and meet an upgrade, snapshots and restarts."""
+    profile = Profile(
+        duration_s=20.0,
+        quiet_s=4.0,
+        timers=RaftTimers(0.2, 1.2, 2.4),
+        snapshots=SnapshotPolicy(20, entries_kept=0),
+        faults=("kill",),
+        think_s=0.3,
+        use_cases=True,
+        expires=True,
+        batches=True,
+        runs=True,
+        old_members=1,
+    )
+    return World(seed, profile=profile)
+
+
 PLANTS: tuple[tuple[Plant, Kind, range], ...] = (
     (acks_rewind_and_followers_truncate, hostile, range(10)),
     (unverified_tail_is_committed, hostile, range(20)),
@@ -400,6 +452,10 @@ PLANTS: tuple[tuple[Plant, Kind, range], ...] = (
     (a_group_is_not_divided_anew, waiting, range(10)),
     (members_are_not_renewed, waiting, range(10)),
     (leaving_is_not_told, waiting, range(10)),
+    (a_run_is_never_divided, with_runs, range(10)),
+    (a_snapshot_numbers_the_members_alike, with_runs, range(10)),
+    (a_run_of_closes_ignores_the_version, with_runs, range(10)),
+    (a_group_shares_the_verdict_of_its_first_wait, with_runs, range(10)),
 )
 """Each bug, the kind of simulation that shows it, and the seeds of which one must find it.
 

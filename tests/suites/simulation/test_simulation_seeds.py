@@ -12,6 +12,7 @@ import subprocess
 import sys
 
 import pytest
+from planted_bugs import with_runs
 
 from chaos.simulation.run import Seed, Summary, run_seed, seeds_from
 
@@ -64,6 +65,7 @@ def check_that_much_was_checked(summary: Summary) -> None:
 def test_nothing_that_must_hold_breaks(first: int) -> None:
     summary = run(first)
     check_that_much_was_checked(summary)
+    assert summary.counts["runs registered"]
     if first == 0:  # Other chunks may lack an upgrade.
         assert summary.tallies["the upgrade reaches the newest version"].meaningful
         assert summary.tallies["an old member gets only what it can apply"].meaningful
@@ -74,6 +76,24 @@ def test_nothing_that_must_hold_breaks(first: int) -> None:
 @pytest.mark.long(reason="ten more simulations take 20 s; .ci/run has 20 fixed seeds")
 def test_nothing_that_must_hold_breaks_for_other_seeds(number: int, seed: int) -> None:
     check_that_much_was_checked(run(seed + number * CHUNK))
+
+
+@pytest.mark.slow
+def test_runs_form_change_and_expire_across_an_upgrade_and_restarts() -> None:
+    summary = Summary()
+    for seed in range(3):
+        summary.add(Seed(seed, 3, 20.0), with_runs(seed).run(), 0.0)
+    assert [failure.what for failure in summary.failures] == []
+    assert {name for name, count in summary.counts.items() if count} >= {
+        "runs registered",
+        "runs with a further branch",
+        "runs closed in a region",
+        "runs expired",
+        "commands with a run of closes",
+        "states with runs loaded",
+        "waits released in groups",
+    }
+    assert summary.tallies["no command comes before its version"].meaningful
 
 
 _HASHES = """
