@@ -8,12 +8,14 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
+from typing import cast
 
 from chaos.judging.ledger import BranchWrites, Ledger, Outcome, Write
 from chaos.judging.waits import Answer, Answers
 from chaos.running.nodes import Nodes
-from rendezvous_raft import RendezvousContext, use_context
-from rendezvous_raft.client import AsyncClient
+from rendezvous_raft import RendezvousContext, current_context, use_context
+from rendezvous_raft.client import AsyncClient, CloseSpec
 from rendezvous_raft.errors import NotFound, RendezvousError, RequestExpired
 from rendezvous_raft.types import Status
 
@@ -36,6 +38,8 @@ CLOSE_PAUSE_S_MAX = 0.3
 """Longest pause of a `Reader` before each close."""
 BRANCH_REGIONS = ((), ("eu",), ("us",), ("eu", "us"))
 """The kinds of branches that a `Reader` registers. The first is global."""
+BURST_REQUESTS = (8, 16)
+"""The fewest and the most requests of a `BurstReader` at a time. Half of them are still a run."""
 
 
 def connect(nodes: Nodes, names: Sequence[str]) -> AsyncClient:
@@ -75,6 +79,23 @@ class RecordedClient:
         operation = f"close of {branch_id} in {region}"
         return await self._first(write, operation, self._closing(branch_id, region))
 
+    async def close_together(self, branch_ids: Sequence[str], region: str) -> None:
+        """Closes several branches in one region with one call, as a monitor does."""
+        writes = [self._ledger.close(one, region) for one in branch_ids]
+        failures: list[RendezvousError | None]
+        try:
+            answer = await self._client.close_branches([CloseSpec(b, region) for b in branch_ids])
+        except RendezvousError as error:
+            failures, revision = [error] * len(writes), 0
+        else:
+            failures, revision = [one.failure for one in answer.results], answer.revision
+            self._ledger.answered(f"close of {', '.join(branch_ids)} in {region}", revision)
+        for write, failure in zip(writes, failures, strict=True):
+            if failure is None:
+                self._ledger.end(write, Outcome.ACKNOWLEDGED, revision)
+            else:
+                self._ledger.end(write, self._outcome_of(failure))
+
     async def close_again(self, branch_id: str, region: str) -> None:
         """Repeats an acknowledged close. The node must know it."""
         await self._again(f"close of {branch_id} in {region}", self._closing(branch_id, region))
@@ -108,10 +129,13 @@ class RecordedClient:
         try:
             known, revision = await call
         except RendezvousError as error:
-            self._ledger.error(error.code)
-            return (Outcome.FAILED if error.definite else Outcome.UNKNOWN), False, 0
+            return self._outcome_of(error), False, 0
         self._ledger.answered(operation, revision)
         return Outcome.ACKNOWLEDGED, known, revision
+
+    def _outcome_of(self, error: RendezvousError) -> Outcome:
+        self._ledger.error(error.code)
+        return Outcome.FAILED if error.definite else Outcome.UNKNOWN
 
 
 class Writer:
@@ -204,19 +228,22 @@ class Reader:
             if traffic:
                 await traffic.wait()
             number += 1
-            request_id = f"request-{self._name}-{number}"
-            branches = [f"{self._name}-{number}-{n}" for n in range(self._rng.randint(2, 4))]
-            context = await self._register(request_id, branches)
-            if context is None:
-                continue  # what is in flight or unknown would block its waits until their timeout
-            async with asyncio.TaskGroup() as group:
-                for route in self._routes:
-                    reader = context if self._rng.random() < 1 / 2 else None
-                    group.create_task(self._read(route, request_id, reader))
-                held_s = self._rng.uniform(0, HELD_S_MAX) + 0.01
-                held = self._wait(self._rng.choice(self._routes), request_id, None, "", "", held_s)
-                group.create_task(held)
-                group.create_task(self._close(branches[1:]))
+            await self._serve(f"{self._name}-{number}")
+
+    async def _serve(self, name: str) -> None:
+        request_id = f"request-{name}"
+        branches = [f"{name}-{n}" for n in range(self._rng.randint(2, 4))]
+        context = await self._register(request_id, branches)
+        if context is None:
+            return  # what is in flight or unknown would block its waits until their timeout
+        async with asyncio.TaskGroup() as group:
+            for route in self._routes:
+                reader = context if self._rng.random() < 1 / 2 else None
+                group.create_task(self._read(route, request_id, reader))
+            held_s = self._rng.uniform(0, HELD_S_MAX) + 0.01
+            held = self._wait(self._rng.choice(self._routes), request_id, None, "", "", held_s)
+            group.create_task(held)
+            group.create_task(self._close(branches[1:]))
 
     async def _register(self, request_id: str, branches: list[str]) -> RendezvousContext | None:
         """Registers a request. Returns its context, or None if an operation failed."""
@@ -320,6 +347,61 @@ class Reader:
         )
 
 
+class BurstReader(Reader):
+    """Runs similar requests at the same time, so that they form a run, and their waits a group.
+
+    It closes a branch in some of the requests first, which divides the run. The ledger and the
+    judge get each call as if it had come alone.
+    """
+
+    async def _serve(self, name: str) -> None:
+        rng = self._rng
+        ids = [f"request-{name}-{n:02}" for n in range(rng.randint(*BURST_REQUESTS))]
+        contexts = {one: RendezvousContext(one) for one in ids}
+        shapes = [(SERVICE, rng.choice(BRANCH_REGIONS)) for _ in range(rng.randint(1, 2))]
+        for place, (service, regions) in enumerate([(KEEPER, ()), *shapes]):
+            writer = RecordedClient(rng.choice(self._routes).client, self._ledger)
+            register = partial(writer.register, service=service, regions=regions)
+            calls = (_register_in(contexts, one, f"{one}-{place}", register) for one in ids)
+            if not all(await asyncio.gather(*calls)):
+                return
+        # A node lets each request have one wait in a group, so each group has a node of its own.
+        routes = [*{route.nodes[0]: route for route in rng.sample(self._routes, 3)}.values()]
+        scopes = [(SERVICE, rng.choice(("", *REGIONS)), WAIT_TIMEOUT_S) for _ in range(2)]
+        scopes.append(("", "", rng.uniform(0, HELD_S_MAX) + 0.01))
+        async with asyncio.TaskGroup() as group:
+            for route, scope in zip(routes, scopes, strict=False):
+                for one in ids:
+                    group.create_task(self._wait(route, one, contexts[one], *scope))
+            for place, (_, regions) in enumerate(shapes, 1):
+                for region in regions or ("",):
+                    group.create_task(self._close_in_two([f"{r}-{place}" for r in ids], region))
+            group.create_task(asyncio.sleep(HELD_S_MAX))  # limits the number of requests
+
+    async def _close_in_two(self, branches: list[str], region: str) -> None:
+        rng, count = self._rng, len(branches)
+        if rng.random() < 1 / 2:
+            rng.shuffle(branches)
+        first = rng.choice((count, count - 1, count // 2, count // 2))
+        for some in filter(None, (branches[:first], branches[first:])):
+            await asyncio.sleep(rng.uniform(0, CLOSE_PAUSE_S_MAX))
+            client = rng.choice(self._routes).client
+            await RecordedClient(client, self._ledger).close_together(some, region)
+
+
+async def _register_in(
+    contexts: dict[str, RendezvousContext],
+    request_id: str,
+    branch_id: str,
+    register: Callable[[str, str], Awaitable[bool]],
+) -> bool:
+    """Registers a branch in the context of its request, and keeps the context that results."""
+    with use_context(contexts[request_id]):
+        is_acknowledged = await register(branch_id, request_id)
+        contexts[request_id] = cast("RendezvousContext", current_context())
+    return is_acknowledged
+
+
 @asynccontextmanager
 async def run_load(
     nodes: Nodes,
@@ -341,7 +423,7 @@ async def run_load(
         rng: Source of all random choices.
         writers: Number of writers per node. Half of them know only their own node. The other half
             can use every node.
-        readers: Number of readers per node.
+        readers: Number of readers per node. With any, there is also one `BurstReader`.
         rate: Highest number of operations per second, summed over all writers; 0 means no limit.
         traffic: No request begins while it is not set.
     """
@@ -370,6 +452,9 @@ async def run_load(
                 routes.append(Route(nodes_known, client))
         for number in range(readers * len(names)):
             reader = Reader(f"r{number}", routes, ledger, answers, nodes.up_since, new_rng())
+            load.append(asyncio.create_task(reader.run(stop, traffic)))
+        if readers:
+            reader = BurstReader("b", routes, ledger, answers, nodes.up_since, new_rng())
             load.append(asyncio.create_task(reader.run(stop, traffic)))
         try:
             yield
