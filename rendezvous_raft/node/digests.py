@@ -6,8 +6,8 @@ import asyncio
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import snapshot
-from rendezvous_raft.node.admission import refuse_other_cluster
 from rendezvous_raft.node.calls import Freshness
+from rendezvous_raft.node.freshness import refuse_other_cluster
 from rendezvous_raft.node.ports import ROWS_AT_ONCE, Clock, Replicator
 from rendezvous_raft.protocol.maintenance import Pacer
 from rendezvous_raft.types import Revision

@@ -12,9 +12,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import contextmanager
 
 from rendezvous_raft import errors
-from rendezvous_raft.node.admission import Admission, become_fresh
+from rendezvous_raft.node.admission import Admission
 from rendezvous_raft.node.calls import DescriptionQuery, RequestDescription
 from rendezvous_raft.node.cut_off import cut_off_error
+from rendezvous_raft.node.freshness import become_fresh
 from rendezvous_raft.node.ports import Clock, NodeObserver, Replicator
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import RequestId
@@ -123,7 +124,7 @@ class RequestStreams:
                 )
             )
             while True:
-                await self._admission.turn_for_long_read()
+                await self._admission.turns.for_long_read()
                 watcher.forget_changes()
                 begun_s = self._clock.monotonic_s()
                 try:

@@ -23,15 +23,11 @@ from rendezvous_raft import errors
 from rendezvous_raft.core import coverage, queries
 from rendezvous_raft.core.model import State
 from rendezvous_raft.core.runs import RUN_BRANCHES_MAX, Run
-from rendezvous_raft.node.admission import (
-    NAME_BYTES,
-    Admission,
-    bytes_of_wait,
-    refuse_other_cluster,
-)
+from rendezvous_raft.node.admission import NAME_BYTES, Admission, bytes_of_wait
 from rendezvous_raft.node.calls import Freshness, WaitAnswer, WaitQuery
 from rendezvous_raft.node.conditions import Closed, Condition, Waiter
 from rendezvous_raft.node.early_releases import EarlyReleases
+from rendezvous_raft.node.freshness import refuse_other_cluster
 from rendezvous_raft.node.ports import Clock, Replicator
 from rendezvous_raft.node.urgency import Urgency
 from rendezvous_raft.node.wait_reports import WaitReports

@@ -26,6 +26,7 @@ from rendezvous_raft.core.commands import (
 from rendezvous_raft.core.past import IdRange, Past
 from rendezvous_raft.node import absence, look_ups
 from rendezvous_raft.node.calls import Freshness
+from rendezvous_raft.node.eviction import Eviction
 from rendezvous_raft.node.expiry import Expiry
 from rendezvous_raft.protocol.limits import as_digits
 from rendezvous_raft.types import Consistency
@@ -131,9 +132,7 @@ async def test_the_fuller_the_state_the_sooner_open_requests_leave(bench, state,
         bench.opened(branch(f"b{n}", "eu"), request_id=f"r{n}")
     state.time_ms += getattr(bench.limits, idle)
     bench.engine.state_bytes_max = most = int(state.size_bytes / share)
-    if command := Expiry(
-        bench.engine, bench.limits, bench.clock, bench.ids, bench.node._waits
-    )._eviction(state):
+    if command := Eviction(bench.engine, bench.limits, bench.ids, {}).next_command():
         assert command.lost_bytes_max == min(most // 20, 32 * 2**20)
         bench.elsewhere(command)
     assert (len(state.requests), command is None) == (left, left == 20)

@@ -31,8 +31,8 @@ from chaos.benches.virtual_time import VirtualLoop, advance, settle, take_turns
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import ExpireRequests, Pulse
 from rendezvous_raft.node import node
-from rendezvous_raft.node.admission import MESSAGES_PER_TURN_MAX
 from rendezvous_raft.node.calls import NumberedRegistration
+from rendezvous_raft.node.read_turns import MESSAGES_PER_TURN_MAX
 from rendezvous_raft.protocol import limits
 from rendezvous_raft.protocol.consensus import SharedLimit
 from rendezvous_raft.protocol.limits import NodeLimits
@@ -139,7 +139,7 @@ async def test_long_reads_leave_half_of_the_time_to_others(bench: NodeBench) -> 
     begun_s: list[float] = []
 
     async def read() -> None:
-        await bench.node._admission.turn_for_long_read()
+        await bench.node._admission.turns.for_long_read()
         begun_s.append(loop.time())
         loop.compute(0.2)
 

@@ -10,7 +10,7 @@ import pytest
 from rendezvous_raft import AsyncClient, BranchSpec
 from rendezvous_raft._proto.compat import main_pb2, words23_pb2
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.node.admission import MESSAGES_PER_TURN_MAX
+from rendezvous_raft.node.read_turns import MESSAGES_PER_TURN_MAX
 from rendezvous_raft.server.api.metadata_service import MetadataService
 from rendezvous_raft.server.compat.main_service import MainService
 from rendezvous_raft.server.compat.words23_service import Words23Service

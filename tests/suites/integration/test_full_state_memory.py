@@ -25,7 +25,7 @@ from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.memory import HASH_BYTES, ID_BYTES, Page
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.lab.local_cluster import metrics_of, total
-from rendezvous_raft.node.expiry import NEARLY_FULL
+from rendezvous_raft.node.fullness import NEARLY_FULL
 from rendezvous_raft.node.system import RandomIds
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import Membership
