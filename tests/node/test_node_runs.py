@@ -294,7 +294,7 @@ def draw_waits(rng, first):
             {"region": "ap"},
             {"services": ()},
             {"services": ("media",)},
-            {"services": ("psot",)},
+            {"services": ("posts",)},
             {"seconds": 1},
             {"cluster_identity": 5},
         )

@@ -242,7 +242,7 @@ def path(
 @_number("--datastores", (1,), BRANCHES_PER_CALL_MAX, "Branches in each call.")
 @_number("--open-requests", (), 5_000_000, "First fill the cluster up to so many open requests.")
 @_number("--processes", 1, 64, "Processes that share the load.")
-@_duration("3s", f", or {CALLERS_S}s with --callers")
+@_duration("3s", f"; {CALLERS_S}s with --callers")
 @click.option("--unary", is_flag=True, help="Send unary calls, and also to an empty gRPC handler.")
 @click.option(
     "--compare",

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import aiohttp
 import pytest
+from front_end import CLOCK_STOPPED
 from routing_world import id_in, metric
 from support.waiting import until
 
@@ -119,7 +120,9 @@ async def node(world):
     return node
 
 
-async def test_a_checkpoint_covers_what_a_context_lacks_and_needs_no_log_entry(world, node):
+async def test_a_checkpoint_covers_what_a_context_lacks_and_needs_no_log_entry(world):
+    node = await world.node(limits=CLOCK_STOPPED)  # a pulse would be a log entry
+    node.store = await monitor(world, node)
     marker, other = ids.branch_id("posts"), ids.branch_id("another-name")
     state = node.node.replicator.machine.state
     for context in [

@@ -41,6 +41,7 @@ PUBLIC = [
     "DigestResult",
     "Disconnected",
     "Draining",
+    "Ending",
     "Hooks",
     "MemberSpec",
     "InitClusterResult",
