@@ -212,12 +212,14 @@ async def test_the_hook_leaves_the_login_of_nginx_in_force(site):
         ),
     ]
     site.store.link.cut()
+    await site.call(service, "/unreplicated", "POST")  # without a write, the replica is current
     for login in logins:
         guarded = await site.proxy("nginx", service, hook, timeout="100ms", login=login)
         assert (await site.call(guarded, "/stranger", "POST"))[0] == 401
         async with site.http.post(f"http://ann:secret@{guarded}/staff", data=b"text") as response:
             assert (response.status, response.headers.get("user")) == (200, "ann")
-        assert re.findall(r"POST (\S+)", site.log.read_text()) == ["/staff"]
+        logged = await until(site.log.read_text, "nginx logs the call after its response")
+        assert re.findall(r"POST (\S+)", logged) == ["/staff"]
 
 
 @PROXIES
@@ -231,7 +233,7 @@ async def test_no_outage_fails_a_request(site, proxy):
     site.monitor.stop()
     await site.running
     assert await site.call(stuck, "/a", "POST", data=b"text") == (200, "service")
-    assert proxy != "nginx" or "POST /a" in site.log.read_text()
+    await until(lambda: proxy != "nginx" or "POST /a" in site.log.read_text(), "the log of nginx")
     hanging = await site.proxy(proxy, service, site.silent_address(), limit="100ms")
     assert await site.call(hanging, "/a", "POST", data=b"text") == (200, "service")
 
