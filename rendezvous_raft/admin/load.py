@@ -114,7 +114,7 @@ async def drive(
             calls.create_task(repeat())
         while rate and started < min(count, seconds * rate):
             due_s = began_s + started / rate
-            await asyncio.sleep(due_s - time.monotonic())
+            await sleep_until(due_s)
             if started - len(tally.latencies_ms) - errors.total() < IN_FLIGHT_MAX:
                 calls.create_task(timed(due_s))
             else:
@@ -123,6 +123,15 @@ async def drive(
     tally.seconds = max(time.monotonic() - began_s, started / rate if rate else 0.0)
     tally.errors = dict(errors)
     return tally
+
+
+async def sleep_until(due_s: float) -> None:
+    """Sleeps until a monotonic time. Does not yield if that time has passed.
+
+    So a busy event loop begins all calls that are due, and not only one in each of its turns.
+    """
+    if (left_s := due_s - time.monotonic()) > 0:
+        await asyncio.sleep(left_s)
 
 
 def _name_of(error: BaseException) -> str:

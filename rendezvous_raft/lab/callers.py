@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, Protocol
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
 from rendezvous_raft._proto.rendezvous.v1.types_pb2 import Scope
-from rendezvous_raft.admin.load import Tally, drive
+from rendezvous_raft.admin.load import Tally, drive, sleep_until
 from rendezvous_raft.client import AsyncClient, BranchSpec
 from rendezvous_raft.context import Session, use_context, use_session
 from rendezvous_raft.core.past import split_branch_id
@@ -167,7 +167,7 @@ class Load:
                 else:
                     await parts[-1]
                     due_s = max(due_s + count / rate, time.monotonic())
-                await asyncio.sleep(due_s - time.monotonic())
+                await sleep_until(due_s)
         tally = Tally.merge(asdict(part.result()) for part in parts)
         tally.seconds = time.monotonic() - began_s
         return tally

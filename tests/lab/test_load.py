@@ -34,6 +34,18 @@ async def test_a_rate_does_not_wait_for_answers() -> None:
     assert len(tally.latencies_ms) == 20
 
 
+async def test_a_rate_begins_all_calls_that_are_due_in_one_turn_of_the_loop():
+    events = []
+
+    async def call():
+        events.append("began")
+        await asyncio.sleep(0)
+        events.append("ended")
+
+    await drive(call, rate=1e12, count=50)
+    assert events == ["began"] * 50 + ["ended"] * 50
+
+
 async def test_a_rate_counts_what_it_cannot_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(load, "IN_FLIGHT_MAX", 0)
     tally = await drive(asyncio.Event().wait, rate=1_000, count=3)
