@@ -325,7 +325,7 @@ class _UnaryCaller:
             min_revision=done.revision,
             cluster_identity=done.cluster_identity,
         )
-        # The wait has no timeout of its own, so only a close or an error ends the call.
+        # The wait sets no timeout, so only a close or an error ends the call.
         await self._reader.WaitRequest(wait, timeout=PATIENCE_S)
 
 

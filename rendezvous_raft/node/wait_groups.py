@@ -145,7 +145,7 @@ class WaitGroups:
         self._remove(part, (request_id,))
 
     def wake(self, changes: Iterable[Closed]) -> None:
-        """Looks at the waits that these changes can end, and at those whose revision has come."""
+        """Checks the waits that these changes can end, and those whose revision is applied."""
         revision = self._replicator.machine.state.revision
         due = [part for part, awaited in self._behind.items() if awaited <= revision]
         for request_ids, regions in changes if self.blocked else ():

@@ -1,7 +1,7 @@
 """Proposes the registrations of an `Execute` stream, and turns their outcomes into results.
 
 The registrations that follow each other in a message become one write, with one deadline and one
-update of each metric. A uniform series (`series.py`) becomes a write of its own, and one item
+update of each metric. A uniform series (`series.py`) becomes a separate write, and one item
 stands for all of its calls. That *run* knows only one end: every call adds its branches. In any
 other case, each call gets an item, so errors, cancellations and limits need no rule for runs.
 """
@@ -98,7 +98,7 @@ class StreamRegistrations:
             self._items.in_order(self._propose, gathered)
 
     def take_apart(self, item: Item) -> list[Item]:
-        """Gives each call of an item an item of its own. Returns all of them."""
+        """Splits an item into one item for each call, and returns these items."""
         if (run := self._runs.pop(item, None)) is None:
             return [item]
         work = item.work

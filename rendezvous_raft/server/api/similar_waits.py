@@ -1,6 +1,6 @@
 """Finds the waits of an `Execute` message that differ only in their request (`wait_groups.py`).
 
-Clients need not know of groups: each wait is an item of its own, and gets a result of its own.
+Clients need not know of groups: each wait is a separate item, and gets a separate result.
 """
 
 from __future__ import annotations
