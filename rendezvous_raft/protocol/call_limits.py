@@ -57,6 +57,8 @@ COMMAND_BYTES_MAX = 512 * 1024
 """Bytes of one encoded command."""
 GRPC_MESSAGE_BYTES_MAX = 1024 * 1024
 """Bytes of one gRPC message, in either direction."""
+GRPC_WINDOW_BYTES = 4 * GRPC_MESSAGE_BYTES_MAX
+"""Bytes that a connection carries before its receiver must acknowledge them, as by default."""
 PENDING_MAX = 1_000_000
 """Open branches that one monitor keeps in memory. The service keeps the others until there is
 room. New branches may exceed this limit by a tenth."""
@@ -113,3 +115,19 @@ def branch_prefix(service: str) -> str:
     """
     allowed = re.sub(ID_ALPHABET.replace("[", "[^", 1), "_", service)
     return allowed[: ID_BYTES_MAX - ULID_LENGTH - 1] + "-"
+
+
+def window_options(grpc_version: str) -> tuple[tuple[str, int], ...]:
+    """Returns the gRPC options that fix the window of a connection.
+
+    By default, gRPC follows messages with a ping to measure whether a larger window would help. On
+    a connection with few messages, such as that of a worker, this doubles the packets. grpcio
+    before 1.74 needs the pings, because it otherwise keeps a window of 64 kB.
+    """
+    if [*map(int, re.findall(r"\d+", grpc_version))] < [1, 74]:
+        return ()
+    return (
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", GRPC_WINDOW_BYTES),
+        ("grpc.http2.max_frame_size", GRPC_WINDOW_BYTES),
+    )

@@ -387,3 +387,20 @@ async def test_a_delayed_write_outlives_its_stream_at_a_gateway(kind, stack, sec
     await channel.unary_unary("/grpc.health.v1.Health/Check")(b"")
     departure.set()
     await until(lambda: "late" in secured.state.requests)
+
+
+async def test_a_distant_client_may_send_several_large_messages_in_one_round_trip(rig):
+    """The node needs no pings to find this window. An old grpcio would keep 64 kB without them."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", rig.port)
+    rig.stack.callback(writer.close)
+    writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0")
+    settings, window_update, initial_window = 4, 8, b"\0\4"
+    frames = {}
+    async with asyncio.timeout(10):
+        while window_update not in frames:
+            header = await reader.readexactly(9)
+            frames.setdefault(header[3], await reader.readexactly(int.from_bytes(header[:3])))
+    pairs = frames[settings]
+    values = {pairs[at : at + 2]: pairs[at + 2 : at + 6] for at in range(0, len(pairs), 6)}
+    assert int.from_bytes(values[initial_window]) > 3 * GRPC_MESSAGE_BYTES_MAX
+    assert int.from_bytes(frames[window_update]) > 3 * GRPC_MESSAGE_BYTES_MAX
