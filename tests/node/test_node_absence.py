@@ -147,7 +147,9 @@ async def test_a_wait_protects_its_request_one_pulse_before_the_expiry(
     state.time_ms = limits.pulse_elapsed_ms_max + early_ms
     bench.opened(branch("b", "eu"))
     state.time_ms = limits.settled_ttl_ms
-    await Expiry(bench.engine, limits, bench.clock, bench.ids, waits).run_once(bench.deadline_s)
+    expiry = Expiry(bench.engine, limits, bench.clock, bench.ids, waits)
+    await expiry.expire(bench.deadline_s)
+    await expiry.evict(bench.deadline_s)
     assert [one.keep for one in bench.engine.proposed if isinstance(one, ExpireRequests)] == [kept]
 
 

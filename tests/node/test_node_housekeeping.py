@@ -298,14 +298,31 @@ async def test_an_expiry_that_fails_is_tried_at_the_next_pulse(bench: NodeBench)
     bench.engine.holding = True
     await advance(1)
     pulsing = await bench.blocked(bench.node._housekeeping.run_once())
-    bench.engine.fail_next(errors.NoLeader("none"))
-    bench.engine.commit()
+    bench.engine.commit(1)
+    (expiry,) = bench.engine.proposals
+    expiry.answer.set_exception(errors.NoLeader("none"))
+    bench.engine.lose()
     assert await failure_of(pulsing) is None
     assert len(expiries(bench)) == 1
     assert list(bench.engine.machine.state.requests) == ["r1"]
     bench.engine.holding = False
     await live(bench, 1)
     assert len(expiries(bench)) == 2
+    assert bench.engine.machine.state.requests == {}
+
+
+async def test_a_pulse_and_the_expiry_that_it_causes_can_share_a_log_entry(bench):
+    # semantics: L2
+    bench.opened(branch("b1"))
+    await live(bench, 40)
+    bench.engine.holding = True
+    await advance(1)
+    pulsing = await bench.blocked(bench.node._housekeeping.run_once())
+    proposed = [type(one.command).__name__ for one in bench.engine.proposals]
+    assert proposed == ["Pulse", "ExpireRequests"]
+    bench.engine.holding = False
+    bench.engine.commit()
+    assert await failure_of(pulsing) is None
     assert bench.engine.machine.state.requests == {}
 
 

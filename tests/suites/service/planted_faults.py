@@ -203,7 +203,7 @@ def expired_is_read_as_nothing_open(patch: pytest.MonkeyPatch) -> None:
 
 def waited_for_requests_expire(patch: pytest.MonkeyPatch) -> None:
     """Lets the leader ignore who waits when it expires requests (L2.2)."""
-    patch.setattr(Expiry, "_waited_for", lambda self, state: {})
+    patch.setattr(Expiry, "_waited_for", lambda *_: {})
 
 
 def condition_stays_when_its_calls_end(patch: pytest.MonkeyPatch) -> None:
