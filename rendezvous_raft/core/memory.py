@@ -61,18 +61,21 @@ class ExpiredIds:
         return self._count * ID_BYTES + len(self._buckets) * 150
 
     def __contains__(self, name: str) -> bool:
-        if not self._count:
-            return False
-        wanted = _hash_of(name)
-        bucket = self._buckets.get(wanted[:_KEY_BYTES], b"")
-        at = bucket.find(wanted[_KEY_BYTES:])
-        while at > 0 and at % _REST_BYTES:  # the end of one hash and the beginning of the next
-            at = bucket.find(wanted[_KEY_BYTES:], at + 1)
-        return at >= 0
+        return not self.isdisjoint((name,))
 
     def isdisjoint(self, names: Iterable[str]) -> bool:
         """Returns whether the set has none of these ids."""
-        return not (self._count and any(map(self.__contains__, names)))
+        if not self._count:
+            return True
+        bucket_of = self._buckets.get
+        for wanted in _hashes_of(names):
+            bucket, rest = bucket_of(wanted[:_KEY_BYTES], b""), wanted[_KEY_BYTES:]
+            at = bucket.find(rest)
+            while at > 0 and at % _REST_BYTES:  # the end of one hash and the beginning of the next
+                at = bucket.find(rest, at + 1)
+            if at >= 0:
+                return False
+        return True
 
     def copy(self) -> ExpiredIds:
         """Returns an equal set. Both share their bytes."""
@@ -83,7 +86,7 @@ class ExpiredIds:
     def add(self, names: Sequence[str], time_ms: int) -> None:
         """Adds ids, also known ones. `time_ms` must not be less than that of others."""
         for start in range(0, len(names), PAGE_IDS_MAX):
-            hashes = b"".join([_hash_of(name) for name in names[start : start + PAGE_IDS_MAX]])
+            hashes = b"".join(_hashes_of(names[start : start + PAGE_IDS_MAX]))
             last = self.pages[-1] if self.pages else None
             if last and last.time_ms == time_ms and len(last.hashes) < PAGE_IDS_MAX * HASH_BYTES:
                 self._index(hashes)
@@ -127,10 +130,13 @@ class ExpiredIds:
             self._count -= len(hashes) // HASH_BYTES
 
 
-def _hash_of(name: str) -> bytes:
-    hasher = _new_hasher()
-    hasher.update(name.encode())
-    return hasher.digest()
+def _hashes_of(names: Iterable[str]) -> list[bytes]:
+    hashes = []
+    for name in names:
+        hasher = _new_hasher()
+        hasher.update(name.encode())
+        hashes.append(hasher.digest())
+    return hashes
 
 
 @value
