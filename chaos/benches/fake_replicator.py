@@ -32,9 +32,14 @@ class Proposal:
 
     command: Command
     answer: asyncio.Future[Applied]
+    is_queued: bool = False
 
     def reduce(self, command: Command) -> None:
         """Does nothing, because the command has been sent."""
+
+    def grow(self, *_parts: object, **_options: object) -> bool:
+        """Refuses, because the command has been sent."""
+        return False
 
 
 @dataclass(frozen=True, slots=True)

@@ -109,6 +109,16 @@ def bytes_of(command: RegisterMany) -> int:
     return len("".join(ids)) + ID_OVERHEAD_BYTES * len(ids) + of_shapes
 
 
+def bytes_at_most(registrations: Iterable[Registration]) -> int:
+    """Returns how much `merge` counts for registrations if they share no shape."""
+    size_bytes = 0
+    for one in registrations:
+        ids = one.request_id, *(one.branch_ids or map(_id_of, one.branches))
+        size_bytes += len("".join(ids)) + ID_OVERHEAD_BYTES * len(ids)
+        size_bytes += sum(map(_bytes_of_shape, one.branches))
+    return size_bytes
+
+
 def without(command: RegisterMany, place: int) -> RegisterMany:
     """Returns the command without one registration. The others keep their places."""
     counts, branch_ids, numbers = command.counts, command.branch_ids, command.shape_numbers

@@ -102,7 +102,7 @@ class Shedding:
 
     def note_proposed(self, answer: asyncio.Future[Any], branches: int) -> None:
         """Counts the memory of branches until their proposal has an answer."""
-        self._in_flight[answer] = branches
+        self._in_flight[answer] = self._in_flight.get(answer, 0) + branches
 
     def note_applied(self, branches: Mapping[Service, int]) -> None:
         """Notes the branches that an applied entry has registered, by service."""

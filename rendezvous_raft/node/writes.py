@@ -8,7 +8,7 @@ Every other command has one part.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias, cast
 
@@ -68,11 +68,50 @@ class Write:
     _started_s: float
     _many: RegisterMany | None
     _given_up: set[int] = field(default_factory=set)
+    _build: Callable[[], RegisterMany] | None = None
+    """Makes the command that replaces `_many`, after the write has grown."""
 
     @property
     def answer(self) -> asyncio.Future[Applied]:
         """Done when the write is over."""
         return self._submitted.answer
+
+    @property
+    def may_grow(self) -> bool:
+        """Whether the write has all of its parts, and has not been sent."""
+        return self._submitted.is_queued and not self._given_up
+
+    def grow(
+        self,
+        build: Callable[[], RegisterMany],
+        count: int,
+        size_bytes: int,
+        deadline_s: float,
+        *,
+        may_delay: bool,
+    ) -> bool:
+        """Adds parts to a write that `may_grow`. See `Submitted.grow`."""
+        writes, earlier = self._writes, self._build
+        self._build = build
+        if not (
+            writes.admission.has_room_for(count)
+            and self._submitted.grow(
+                self._batch, count, size_bytes, deadline_s, may_delay=may_delay
+            )
+        ):
+            self._build = earlier
+            return False
+        writes.admission.proposal_begun(self.answer, count)
+        self.count += count
+        # The metrics get the average duration of the parts.
+        self._started_s += (writes.clock.monotonic_s() - self._started_s) * count / self.count
+        return True
+
+    def _batch(self) -> RegisterMany | None:
+        """Returns the command, if it is one for several parts."""
+        if self._build is not None:
+            self._many, self._build = self._build(), None
+        return self._many
 
     def give_up(self, place: int) -> None:
         """Gives up one part, which frees its place at once. The others continue (G7)."""
@@ -81,8 +120,8 @@ class Write:
         self._report("cancelled", 1)
         if len(self._given_up) == self.count:
             self.answer.cancel()
-        elif self._many is not None:
-            self._many = batches.without(self._many, place)
+        elif (many := self._batch()) is not None:
+            self._many = batches.without(many, place)
             self._submitted.reduce(self._many)
 
     async def result(self) -> tuple[Result, Revision]:
@@ -153,6 +192,7 @@ class Write:
         answer = self.answer
         self._writes.admission.proposal_ended(answer)
         del self._submitted  # the traceback of its error refers to this object
+        self._build = None  # the engine has called it if the command was sent
         return answer
 
     def _report(self, outcome: str, count: int) -> None:

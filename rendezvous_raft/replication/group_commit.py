@@ -41,6 +41,7 @@ TIMER_PRECISION_S = 0.001
 class Proposal:
     """An encoded command, the deadline of its clients, and its answer. Implements `Submitted`."""
 
+    queue: GroupCommit
     encoded: bytes
     parts: int
     queued_s: float
@@ -49,6 +50,9 @@ class Proposal:
     encode: Callable[[Any], bytes]
     reduced: list[object] = field(default_factory=list)
     """The replacements of the command that the queue has not taken over yet."""
+    build: Callable[[], Any] | None = None
+    added_bytes: int = 0
+    """Makes the command after it has grown, and by about how much it exceeds `encoded`."""
     sendings: int = 0
     """How many of its sendings may be in a log."""
 
@@ -57,9 +61,36 @@ class Proposal:
         """Whether it may be in a log."""
         return self.sendings > 0
 
+    @property
+    def is_queued(self) -> bool:
+        """See `Submitted.is_queued`."""
+        return not (self.sendings or self.answer.done())
+
+    @property
+    def size_bytes(self) -> int:
+        """What it counts against the limits."""
+        return len(self.encoded) + self.added_bytes
+
     def reduce(self, command: object) -> None:
         """See `Submitted.reduce`."""
         self.reduced.append(command)
+
+    def grow(
+        self,
+        build: Callable[[], Any],
+        parts: int,
+        size_bytes: int,
+        deadline_s: float,
+        *,
+        may_delay: bool,
+    ) -> bool:
+        """See `Submitted.grow`."""
+        if not self.queue.take_more(parts, size_bytes, deadline_s, may_delay=may_delay):
+            return False
+        self.build, self.deadline_s = build, deadline_s
+        self.parts += parts
+        self.added_bytes += size_bytes
+        return True
 
 
 @dataclass(slots=True, eq=False)
@@ -173,15 +204,29 @@ class GroupCommit:
         encoded = encode(command)
         self._check_room(len(encoded), parts)
         answer = asyncio.get_running_loop().create_future()
-        proposal = Proposal(encoded, parts, self._clock.monotonic_s(), deadline_s, answer, encode)
+        now_s = self._clock.monotonic_s()
+        proposal = Proposal(self, encoded, parts, now_s, deadline_s, answer, encode)
         self._waiting.append(proposal)
-        self._count_queued(proposal, 1)
+        self._count_queued(parts, len(encoded))
+        self._send_when_due(deadline_s, may_delay=may_delay)
+        return proposal
+
+    def take_more(self, parts: int, size: int, deadline_s: float, *, may_delay: bool) -> bool:
+        """Counts the parts by which a queued proposal grows. Returns whether they have room."""
+        try:
+            self._check_room(size, parts)
+        except errors.RendezvousError:
+            return False
+        self._count_queued(parts, size)
+        self._send_when_due(deadline_s, may_delay=may_delay)
+        return True
+
+    def _send_when_due(self, deadline_s: float, *, may_delay: bool) -> None:
         if not may_delay or deadline_s < self._pace.sent_s + 2 * self.delay_s:
             self._is_awaited = True
         if not self._scheduled and (self._delay is None or not self._may_delay()):
             self.wake()
         self._watch_deadlines()
-        return proposal
 
     def _check_room(self, size: int, parts: int) -> None:
         """Raises `LimitExceeded` or `Overloaded` unless a command of this size may be queued."""
@@ -196,14 +241,14 @@ class GroupCommit:
         bytes_max = self._limits.proposal_bytes_in_flight_max
         room = bytes_max - self._bytes
         if room < size:  # the commands whose callers have given up do not count
-            room = bytes_max - sum(len(p.encoded) for p in self._proposals() if not p.answer.done())
+            room = bytes_max - sum(p.size_bytes for p in self._proposals() if not p.answer.done())
         if room < size:
             raise _overloaded("proposal_bytes_in_flight_max")
 
-    def _count_queued(self, proposal: Proposal, sign: int) -> None:
-        self._queued += sign * proposal.parts
-        self._count += sign * proposal.parts
-        self._bytes += sign * len(proposal.encoded)
+    def _count_queued(self, parts: int, size: int) -> None:
+        self._queued += parts
+        self._count += parts
+        self._bytes += size
 
     def _proposals(self) -> list[Proposal]:
         return [*self._waiting, *(p for b in self._in_flight.values() for p in b.proposals)]
@@ -212,23 +257,28 @@ class GroupCommit:
         """Makes room for others, when proposals are neither in the queue nor in flight any more."""
         for proposal in proposals:
             self._count -= proposal.parts
-            self._bytes -= len(proposal.encoded)
+            self._bytes -= proposal.size_bytes
 
     def _is_wanted(self, proposal: Proposal) -> bool:
-        """Takes from a queued proposal what its callers have given up. Returns whether any remains.
+        """Encodes a queued proposal again if its parts have changed. Returns whether any remains.
 
         So a command that was cancelled before it was sent has no effect (G7).
         """
         if proposal.answer.done():
-            self._count_queued(proposal, -1)
+            self._count_queued(-proposal.parts, -proposal.size_bytes)
             return False
         if proposal.reduced:
-            self._count_queued(proposal, -1)
-            proposal.encoded = proposal.encode(proposal.reduced[-1])
-            proposal.parts -= len(proposal.reduced)
-            proposal.reduced.clear()
-            self._count_queued(proposal, 1)
+            self._replace(proposal, proposal.reduced[-1])
+        elif proposal.build:
+            self._replace(proposal, proposal.build())
         return True
+
+    def _replace(self, proposal: Proposal, command: object) -> None:
+        encoded, withdrawn = proposal.encode(command), len(proposal.reduced)
+        self._count_queued(-withdrawn, len(encoded) - proposal.size_bytes)
+        proposal.encoded, proposal.build, proposal.added_bytes = encoded, None, 0
+        proposal.parts -= withdrawn
+        proposal.reduced.clear()
 
     def wake(self) -> None:
         """Sends waiting proposals at the end of this loop iteration."""

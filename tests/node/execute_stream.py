@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
+from copy import copy
 from types import SimpleNamespace
 
 import structlog
@@ -35,7 +36,7 @@ class Stream:
         member = MemberConfig("n1", "eu", "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")
         self.engine = LocalReplicator(member, machine=STORE, limits=limits, clock=clock)
         self.engine.machine.state.version = STORE.command_version
-        self.book, self.registry, self.results = Book(), MetricsRegistry(), {}
+        self.book, self.registry = Book(), MetricsRegistry()
         self.node = Node(
             name="n1",
             region="eu",
@@ -45,16 +46,25 @@ class Stream:
             limits=limits,
             observer=self.book,
         )
-        self._batches = asyncio.Queue()
-        methods = rpcs(
+        self._methods = rpcs(
             self.node,
             reporter=FailureReporter(status=self.node.status, logger=structlog.get_logger()),
             drain=DrainSignal(),
             metrics=ServerMetrics(self.registry, version="1", python="3"),
         )
+        self._open()
+
+    def _open(self):
+        self._batches, self.results = asyncio.Queue(), {}
         self.context = SimpleNamespace(write=self._write, invocation_metadata=tuple)
-        call = Call(self.context, math.inf, ids)
-        self.serving = asyncio.create_task(methods["Execute"].method(self._read(), call))
+        call = Call(self.context, math.inf, self.node.ids)
+        self.serving = asyncio.create_task(self._methods["Execute"].method(self._read(), call))
+
+    def another(self):
+        """Returns the stream of another client to the same node."""
+        other = copy(self)
+        other._open()
+        return other
 
     async def _read(self):
         while True:

@@ -430,3 +430,35 @@ async def test_a_command_with_parts_counts_each_until_it_is_reduced():
     bench.apply(bench.batches[2])
     assert (await proposal.answer).revision == 1
     assert (len(commits), commits._queued, commits._bytes) == (0, 0, 0)
+
+
+@in_virtual_time
+async def test_a_command_grows_within_the_limits_until_it_is_sent():
+    bench = Bench(proposals_in_flight_max=4)
+    commits, deadline_s = bench.commits, now_s() + 10
+    proposal = commits.submit(b"a", deadline_s)
+    assert proposal.grow(lambda: b"abc", 2, 100, deadline_s, may_delay=False)
+    assert not proposal.grow(lambda: b"abcde", 2, 100, deadline_s, may_delay=False)
+    assert (proposal.is_queued, len(commits), commits.size_bytes) == (True, 3, 101)
+    await settle()
+    assert bench.taken == [[b"abc"]]
+    assert (proposal.is_queued, len(commits), commits.size_bytes) == (False, 3, 3)
+    bench.apply(bench.batches[0])
+    assert (len(commits), commits.size_bytes) == (0, 0)
+
+
+@in_virtual_time
+async def test_a_caller_who_waits_and_joins_a_delayed_command_takes_it_along():
+    # semantics: W8.1
+    bench = Bench()
+    commits, deadline_s = bench.commits, now_s() + 10
+    commits.submit(b"a", deadline_s)
+    await settle()
+    bench.apply(bench.batches[0])
+    proposal = commits.submit(b"b", deadline_s, may_delay=True)
+    proposal.grow(lambda: b"bc", 1, 1, deadline_s, may_delay=True)
+    await settle()
+    assert bench.taken == [[b"a"]]
+    proposal.grow(lambda: b"bcd", 1, 1, deadline_s, may_delay=False)
+    await settle()
+    assert bench.taken == [[b"a"], [b"bcd"]]

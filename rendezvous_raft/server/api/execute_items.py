@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from rendezvous_raft.node.conditions import Waiter
     from rendezvous_raft.node.ports import Clock
+    from rendezvous_raft.node.shared_writes import Share
     from rendezvous_raft.node.writes import Write
     from rendezvous_raft.observability.metrics import CallCounters
     from rendezvous_raft.server.access.roles import Permission
@@ -66,7 +67,7 @@ class Item(Call):
     this number, so it is what counts against `execute_items_in_flight_max`."""
     blocks: bool
     began_s: float
-    work: asyncio.Task[None] | Waiter | Write | None
+    work: asyncio.Task[None] | Waiter | Write | Share | None
     place: int | None
     """Its place in the write that it shares with others."""
     series: Series | None
@@ -269,7 +270,7 @@ class Items:
         if item not in self.running:
             return
         if item.work is not None and item.place is not None:
-            cast("Write", item.work).give_up(item.place)
+            cast("Write | Share", item.work).give_up(item.place)
         elif item.work is not None:
             cast("asyncio.Task[None] | Waiter", item.work).cancel()
         self.forget(item)

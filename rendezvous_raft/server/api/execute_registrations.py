@@ -20,6 +20,7 @@ from rendezvous_raft.server.access.roles import Permission
 from rendezvous_raft.server.api.registrations import may_share_deadline
 
 if TYPE_CHECKING:
+    from rendezvous_raft.node.shared_writes import Share
     from rendezvous_raft.node.writes import Write
     from rendezvous_raft.server.api.execute_items import Item, Items
     from rendezvous_raft.server.api.rpcs import WriteSteps
@@ -147,8 +148,10 @@ class StreamRegistrations:
             return
         steps = cast("WriteSteps", items[0].operation.rpc.steps)  # only their `read` differs
         deadline_s = max([item.deadline_s for item in items])
+        # A shared write may overtake others, and the writes of a stream keep their order.
+        is_alone = len(self._items.running) == len(items)
         try:
-            for write in steps.begin([item.asked for item in items], deadline_s):
+            for write in steps.begin([one.asked for one in items], deadline_s, may_share=is_alone):
                 if isinstance(write, RendezvousError):
                     self._items.fail(items[start], write)
                     start += 1
@@ -162,7 +165,9 @@ class StreamRegistrations:
             for item in items[start:]:
                 self._items.fail(item, fault)
 
-    def _end_write(self, items: list[Item], steps: WriteSteps, write: Write, _: object) -> None:
+    def _end_write(
+        self, items: list[Item], steps: WriteSteps, write: Write | Share, _: object
+    ) -> None:
         try:
             outcomes, responses = write.end(), steps.responses()
         except Exception as fault:  # noqa: BLE001

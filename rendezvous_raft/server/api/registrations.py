@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.node.shared_writes import kind_of
 from rendezvous_raft.protocol.limits import DEADLINE_SPREAD
 from rendezvous_raft.server.api import convert
 from rendezvous_raft.server.api.authorization import writer_of
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.core.results import BranchesRegistered
     from rendezvous_raft.node.calls import BranchRegistration
     from rendezvous_raft.node.node import Node
+    from rendezvous_raft.node.shared_writes import Share
     from rendezvous_raft.node.writes import Write
 
 
@@ -34,7 +36,7 @@ class _UnaryCall:
     deadline_s: float
     response: Any
     done: asyncio.Future[None]
-    write: Write | None = None
+    write: Write | Share | None = None
     """Set while its write is in flight."""
     place: int = 0
     """Its place in that write."""
@@ -101,7 +103,7 @@ class Registrations:
 
     def _propose_gathered(self) -> None:
         gathered, self._gathered = self._gathered, []
-        gathered.sort(key=_kind_of)
+        gathered.sort(key=lambda one: kind_of(one.registration))  # only neighbours form a run
         now_s = self._node.clock.monotonic_s()
         batch: list[_UnaryCall] = []
         for one in gathered:
@@ -117,7 +119,7 @@ class Registrations:
         registrations = [one.registration for one in calls]
         deadline_s = max([one.deadline_s for one in calls])
         try:
-            for write in self._node.begin_registrations(registrations, deadline_s):
+            for write in self._node.begin_registrations(registrations, deadline_s, may_share=True):
                 if isinstance(write, RendezvousError):
                     _fail([calls.pop(0)], write)
                     continue
@@ -128,7 +130,7 @@ class Registrations:
         except Exception as fault:  # noqa: BLE001  a bug must not leave calls without an answer
             _fail(calls, fault)
 
-    def _end_write(self, calls: list[_UnaryCall], write: Write, _answer: object) -> None:
+    def _end_write(self, calls: list[_UnaryCall], write: Write | Share, _answer: object) -> None:
         for one in calls:
             one.write = None
         try:
@@ -144,12 +146,6 @@ class Registrations:
                     one.done.set_result(None)
         except Exception as fault:  # noqa: BLE001  as in `_propose`
             _fail(calls, fault)
-
-
-def _kind_of(call: _UnaryCall) -> tuple[str, str, str]:
-    """Orders concurrent calls. A command names one caller, and only neighbours form a run."""
-    first = call.registration.branches[0]
-    return call.registration.caller, first.service, first.tag
 
 
 def may_share_deadline(first_s: float, other_s: float, /, *, now_s: float) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -63,7 +63,8 @@ class WriteSteps:
     """The steps of registrations that arrive together. None of them blocks."""
 
     read: Callable[[Any, Call], BranchRegistration]
-    begin: Callable[[Sequence[BranchRegistration], float], Begun]
+    begin: Callable[..., Begun]
+    """`Node.begin_registrations`."""
     responses: Callable[[], Responses]
     begin_run: Callable[
         [BranchRegistration, tuple[RequestId, ...], tuple[BranchId, ...], float], Write | None

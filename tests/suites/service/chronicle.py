@@ -168,7 +168,10 @@ class Chronicle:
         ]
         # A patient close proposes the known branches first.
         is_whole = len(items) == len(close.closes) or bool(close.patience_s)
-        check(BECOMES, is_whole and items == [one for one in close.closes if one in items], command)
+        asked = [one for one in close.closes if one in items]
+        # A node sorts the closes of one region by the runs of their branches.
+        is_sorted = len({region for _, region in items}) == 1 and sorted(items) == sorted(asked)
+        check(BECOMES, is_whole and (items == asked or is_sorted), command)
         return {
             (name, region): model.close(name, region, everywhere=region == "all")
             for name, region in items

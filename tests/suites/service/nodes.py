@@ -176,11 +176,30 @@ class Member(LogReplicator):
 
     def submit(self, command, **options):
         calls = self.proposed(self.name, command, CALL.get())
-        submitted = super().submit(command, **options)
+        submitted = TracedProposal(self, super().submit(command, **options))
+        submitted.follow(calls, command)
+        return submitted
+
+
+class TracedProposal:
+    """A proposal that also traces the registrations that join it."""
+
+    def __init__(self, engine, proposal):
+        self._engine, self._proposal = engine, proposal
+
+    def __getattr__(self, name):
+        return getattr(self._proposal, name)
+
+    def follow(self, calls, command):
         for call in calls:
             call.in_flight.append(command)
-            submitted.answer.add_done_callback(partial(_answered, call, command))
-        return submitted
+            self.answer.add_done_callback(partial(_answered, call, command))
+
+    def grow(self, build, *sizes, **options):
+        if has_grown := self._proposal.grow(build, *sizes, **options):
+            command = build()
+            self.follow(self._engine.proposed(self._engine.name, command, None), command)
+        return has_grown
 
 
 def _answered(call: Call, command: c.Command, _answer: object) -> None:

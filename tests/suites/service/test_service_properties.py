@@ -16,6 +16,7 @@ HAS_TO_BE_SEEN = {
     "a wait is released before the commit",
     "a wait is released before the registration",
     "registrations share a command",
+    "a registration joins a waiting command",
     "a call on a stream that has answered a series",
     "a monitor hears of a look-up",
     "Subscribe: subscription_overflow",

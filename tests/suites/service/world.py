@@ -127,17 +127,20 @@ class World:
         is_expiry = isinstance(command, c.ExpireRequests)
         waited_for = tuple(self._waited_for(name)) if is_expiry else ()
         calls = [call]
+        earlier = self.chronicle.origins.get(command.command_id, [])
         if isinstance(command, c.BeginWait):
             calls = [self._wait_behind(name, command)]
         elif isinstance(command, c.RegisterMany):
-            calls = [self._registration_behind(name, part) for part in parts(command)]
+            TALLY.seen["a registration joins a waiting command"] += bool(earlier)
+            added = [*parts(command)][len(earlier) :]
+            calls = [self._registration_behind(name, part) for part in added]
         elif isinstance(command, c.RegisterBranches) and call is None:
             calls = [self._registration_behind(name, command)]
         elif call is not None and call.operation.is_write and not isinstance(command, WRITES):
             calls = [None]  # a task of the node has inherited the variables of that call
-        self.chronicle.origins[command.command_id] = [
-            Origin(name, one, waited_for) for one in calls
-        ]
+        origins = [Origin(name, one, waited_for) for one in calls]
+        is_batch = isinstance(command, c.RegisterMany)
+        self.chronicle.origins[command.command_id] = earlier + origins if is_batch else origins
         return [one for one in calls if one is not None]
 
     def _registration_behind(self, name: str, command: c.RegisterBranches) -> Call | None:
