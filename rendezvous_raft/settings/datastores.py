@@ -27,8 +27,6 @@ class Datastore(NamedTuple):
     """The modules of that extra."""
     schemes: tuple[str, ...] = ()
     """What its URLs begin with."""
-    dev_store: str = ""
-    """Its `ReplicatedStore`, for the demo and the benchmark."""
     instrumentor: str = ""
     """Its `Instrumentor`, for the table of its kind in a file of rules."""
     instrumented: tuple[str, ...] = ()
@@ -41,7 +39,6 @@ DATASTORES = {
         drivers=("redis",),
         schemes=("redis", "rediss"),
         probe="rendezvous_raft.monitor.settings:RedisProbeConfig",
-        dev_store="rendezvous_raft.lab.stores.redis:RedisStore",
         instrumentor="rendezvous_raft.instrument.redis:RedisInstrumentor",
         instrumented=("redis",),
     ),
@@ -50,7 +47,6 @@ DATASTORES = {
         drivers=("asyncpg",),
         schemes=("postgresql", "postgres"),
         probe="rendezvous_raft.monitor.settings:PostgresProbeConfig",
-        dev_store="rendezvous_raft.lab.stores.sql:PostgresStore",
         instrumentor="rendezvous_raft.instrument.sql:PostgresInstrumentor",
         instrumented=("asyncpg", "psycopg", "psycopg2"),
     ),
@@ -59,7 +55,6 @@ DATASTORES = {
         drivers=("pymysql",),
         schemes=("mysql", "mariadb"),
         probe="rendezvous_raft.monitor.settings:MysqlProbeConfig",
-        dev_store="rendezvous_raft.lab.stores.sql:MysqlStore",
         instrumentor="rendezvous_raft.instrument.sql:MysqlInstrumentor",
         instrumented=("MySQLdb", "pymysql"),
     ),
@@ -68,7 +63,6 @@ DATASTORES = {
         drivers=("pymongo", "bson"),
         schemes=("mongodb", "mongodb+srv"),
         probe="rendezvous_raft.monitor.settings:MongoDbProbeConfig",
-        dev_store="rendezvous_raft.lab.stores.mongodb:MongoDbStore",
         instrumentor="rendezvous_raft.instrument.mongodb:MongoDbInstrumentor",
         instrumented=("pymongo",),
     ),
@@ -77,7 +71,6 @@ DATASTORES = {
         drivers=("boto3", "botocore"),
         schemes=("s3",),
         probe="rendezvous_raft.monitor.settings:S3ProbeConfig",
-        dev_store="rendezvous_raft.lab.stores.s3:S3Store",
         instrumentor="rendezvous_raft.instrument.s3:S3Instrumentor",
         instrumented=("boto3",),
     ),
@@ -86,7 +79,6 @@ DATASTORES = {
         drivers=("boto3", "botocore"),
         schemes=("dynamodb",),
         probe="rendezvous_raft.monitor.settings:DynamoDbProbeConfig",
-        dev_store="rendezvous_raft.lab.stores.dynamodb:DynamoDbStore",
         instrumentor="rendezvous_raft.instrument.dynamodb:DynamoDbInstrumentor",
         instrumented=("botocore.session",),  # PynamoDB never imports boto3
     ),
