@@ -50,6 +50,6 @@ VOLUME ["/var/lib/rendezvous"]
 EXPOSE 7600 7601 7602
 # Asks /readyz of whatever the container runs, at the address in its flags, variables or settings.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
-    CMD python -m rendezvous_raft.admin.readiness || exit 1
+    CMD python -m rendezvous_raft.operations.admin.readiness || exit 1
 ENTRYPOINT ["tini", "--", "rendezvous"]
 CMD ["server", "run"]

@@ -29,8 +29,8 @@ from chaos.commands.attacks import ATTACKS
 from chaos.commands.check import EXIT_CODES
 from chaos.faults import CLUSTER_FAULTS
 from chaos.running import harness, network, packets, scenario
+from rendezvous_raft.base.settings.inputs import parse_duration, parse_list
 from rendezvous_raft.devcluster.topology import RegionLatencies
-from rendezvous_raft.settings.inputs import parse_duration, parse_list
 
 LINE_EVERY = 20
 """Number of kills between two progress lines when stderr is not a terminal."""

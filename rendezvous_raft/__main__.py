@@ -13,8 +13,8 @@ import sys
 from importlib import import_module
 from itertools import pairwise
 
+from rendezvous_raft.base.settings.inputs import find_keyword, read_text
 from rendezvous_raft.protocol import off_switch
-from rendezvous_raft.settings.inputs import find_keyword, read_text
 
 EXTRAS = {
     "bench": "all",
@@ -72,12 +72,12 @@ def main() -> None:
             sys.exit(_execute(command, arguments))
         if not _has_click():
             if not command and {"-h", "--help", "--version"} & {*arguments}:
-                from rendezvous_raft.cli.parser import describe  # noqa: PLC0415
+                from rendezvous_raft.operations.cli.parser import describe  # noqa: PLC0415
 
                 sys.exit(describe(WITHOUT_CLICK, arguments))
             package = "click {}.{} or newer".format(*CLICK_MIN)
             sys.exit(_advice(package, command, _extras("click", command, arguments)))
-        from rendezvous_raft.cli import app  # noqa: PLC0415 - needs an extra
+        from rendezvous_raft.operations.cli import app  # noqa: PLC0415 - needs an extra
 
         app.main()
     except ModuleNotFoundError as error:
@@ -92,7 +92,7 @@ def _execute(command: str, arguments: list[str]) -> int:
     if command == "run":
         gc.disable()  # the application replaces this process, so its garbage does not matter
     try:
-        from rendezvous_raft.cli.parser import execute  # noqa: PLC0415
+        from rendezvous_raft.operations.cli.parser import execute  # noqa: PLC0415
 
         return execute(command, arguments)
     except KeyboardInterrupt:
@@ -125,7 +125,7 @@ def _has_click() -> bool:
 
 def _extras(module: str, command: str, arguments: list[str]) -> str:
     """Returns all extras that a command line needs, so that one installation is enough."""
-    from rendezvous_raft.settings.datastores import DATASTORES  # noqa: PLC0415
+    from rendezvous_raft.base.settings.datastores import DATASTORES  # noqa: PLC0415
 
     extra = EXTRAS.get(command) or "cli"
     if any((command, word) in ON_FILES for word in arguments):
@@ -159,7 +159,9 @@ def _kinds_in_settings(arguments: list[str]) -> list[str]:
 
 def _advice(package: str, command: str, extras: str) -> str:
     """Returns the error message for a missing package."""
-    from rendezvous_raft.system.installation import install_command  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.base.system.installation import (  # noqa: PLC0415 - loads slowly
+        install_command,
+    )
 
     hint = f"; {WITHOUT_EXTRAS[command]}" if command in WITHOUT_EXTRAS else ""
     return (

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any, Literal, Protocol, TypeAlias
 
+from rendezvous_raft.base.system import tracing
 from rendezvous_raft.client import Client, background, evidence, levels
 from rendezvous_raft.client.checks import wait_margin_s
 from rendezvous_raft.context import RendezvousContext, entered_session, use_session
@@ -23,7 +24,6 @@ from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
 from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.protocol.policies import Fresh, OnMissing, OnTimeout
-from rendezvous_raft.system import tracing
 from rendezvous_raft.tracking.reads.waits import WaitBeforeRead, accepting_absence
 from rendezvous_raft.types import NoCheckpoint, ReadLevel
 

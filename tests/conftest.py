@@ -76,7 +76,7 @@ def number_or_random(text: str) -> int:
 @pytest.hookimpl(tryfirst=True)  # before the plugins that are told the seed
 def pytest_configure(config: pytest.Config) -> None:
     from rendezvous_raft.client import evidence
-    from rendezvous_raft.server import descriptors
+    from rendezvous_raft.cluster.server import descriptors
 
     # The totals of one test would appear a minute later, in the log of another.
     for totals in vars(evidence).values():

@@ -5,12 +5,16 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
+from rendezvous_raft.cluster.replication.raft.log.durable_log import Recovered
+from rendezvous_raft.cluster.replication.raft.log.files import DiskFull
+from rendezvous_raft.cluster.replication.raft.log.lineage import Lineage, Tenure
+from rendezvous_raft.cluster.replication.raft.log.metadata import Birth
+from rendezvous_raft.cluster.replication.raft.log.payloads import (
+    MEMBERSHIP,
+    NO_OP,
+    decode_membership,
+)
 from rendezvous_raft.protocol.membership import Membership
-from rendezvous_raft.replication.raft.log.durable_log import Recovered
-from rendezvous_raft.replication.raft.log.files import DiskFull
-from rendezvous_raft.replication.raft.log.lineage import Lineage, Tenure
-from rendezvous_raft.replication.raft.log.metadata import Birth
-from rendezvous_raft.replication.raft.log.payloads import MEMBERSHIP, NO_OP, decode_membership
 
 Log = tuple[tuple[bytes, int], ...]
 """The payload and the term of each entry from index 1 on, so `log[:n]` ends with entry n."""

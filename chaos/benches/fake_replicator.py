@@ -15,14 +15,14 @@ from dataclasses import dataclass, replace
 
 from chaos.benches.agreed_log import AgreedLog, LogReplicator
 from rendezvous_raft import errors
-from rendezvous_raft.core.commands import Command
-from rendezvous_raft.core.results import Applied
-from rendezvous_raft.node.ports import AppliedListener, Clock, ClusterStatus, MemberStatus
+from rendezvous_raft.cluster.core.commands import Command
+from rendezvous_raft.cluster.core.results import Applied
+from rendezvous_raft.cluster.node.ports import AppliedListener, Clock, ClusterStatus, MemberStatus
+from rendezvous_raft.cluster.replication.codec import COMMAND_VERSION, encode_command
+from rendezvous_raft.cluster.replication.entries import encode_entry
 from rendezvous_raft.protocol.consensus import Load
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MembershipChange
-from rendezvous_raft.replication.codec import COMMAND_VERSION, encode_command
-from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.types import NodeName, Region, RequestId, Role
 
 

@@ -28,7 +28,7 @@ from google.protobuf.message import Message
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin_pb
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.replication.codec import COMMAND_VERSION
+from rendezvous_raft.cluster.replication.codec import COMMAND_VERSION
 
 ATTACK_S_MAX = 30.0
 """Longest duration of an attack. What is still open then is cut off."""

@@ -24,8 +24,8 @@ from pathlib import Path
 
 import aiohttp
 
+from rendezvous_raft.cluster.interceptor.dev import DevReplica, DevReplicas
 from rendezvous_raft.devcluster.node_process import NodeFailed, fetch_status
-from rendezvous_raft.interceptor.dev import DevReplica, DevReplicas
 from rendezvous_raft.lab.local_cluster import metrics_of, total, until
 from rendezvous_raft.lab.replicated_log import (
     LOG_APP,

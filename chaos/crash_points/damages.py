@@ -24,10 +24,10 @@ from chaos.crash_points.lives import DIRECTORY, Life, payloads, rng_for
 from chaos.crash_points.memory_files import MemoryFiles
 from chaos.crash_points.points import Failure
 from chaos.crash_points.workload import exercise
-from rendezvous_raft.replication.raft.log.files import DamagedError
-from rendezvous_raft.replication.raft.tools.inspect import NoDataDirectory
-from rendezvous_raft.replication.raft.tools.verify import verify_directory
-from rendezvous_raft.replication.store import STORE
+from rendezvous_raft.cluster.replication.raft.log.files import DamagedError
+from rendezvous_raft.cluster.replication.raft.tools.inspect import NoDataDirectory
+from rendezvous_raft.cluster.replication.raft.tools.verify import verify_directory
+from rendezvous_raft.cluster.replication.store import STORE
 
 DAMAGES_PER_LIFE = 20
 BEYOND_SHARE = 0.1

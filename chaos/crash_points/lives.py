@@ -23,21 +23,21 @@ from pathlib import Path
 from typing import Any
 
 from chaos.crash_points.memory_files import Crash, MemoryFiles
-from rendezvous_raft.core import commands as c
-from rendezvous_raft.core import snapshot as core_snapshot
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.snapshot import Row
-from rendezvous_raft.protocol.membership import MemberConfig, Membership
-from rendezvous_raft.replication.raft.log.durable_log import (
+from rendezvous_raft.cluster.core import commands as c
+from rendezvous_raft.cluster.core import snapshot as core_snapshot
+from rendezvous_raft.cluster.core.machine import StateMachine
+from rendezvous_raft.cluster.core.snapshot import Row
+from rendezvous_raft.cluster.replication.raft.log.durable_log import (
     DiskFull,
     DurableLog,
     LogEntry,
     Owner,
     Recovered,
 )
-from rendezvous_raft.replication.raft.log.files import FileLayer
-from rendezvous_raft.replication.raft.log.payloads import membership_row
-from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile, encode_snapshot
+from rendezvous_raft.cluster.replication.raft.log.files import FileLayer
+from rendezvous_raft.cluster.replication.raft.log.payloads import membership_row
+from rendezvous_raft.cluster.replication.raft.log.snapshots import SnapshotFile, encode_snapshot
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.types import BranchId, CommandId, NodeName, Region, RequestId, Service
 
 DIRECTORY = Path("/var/node")

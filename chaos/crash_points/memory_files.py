@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from rendezvous_raft.replication.raft.log.files import (
+from rendezvous_raft.cluster.replication.raft.log.files import (
     Closeable,
     OpenFile,
     disk_full_as_refusal,

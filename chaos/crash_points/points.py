@@ -36,10 +36,10 @@ from chaos.crash_points.lives import (
 )
 from chaos.crash_points.memory_files import Crash, MemoryFiles
 from chaos.crash_points.workload import WORKLOAD, Phase, exercise
-from rendezvous_raft.replication.raft.log.durable_log import DiskFull
-from rendezvous_raft.replication.raft.tools.inspect import NoDataDirectory
-from rendezvous_raft.replication.raft.tools.verify import verify_directory
-from rendezvous_raft.replication.store import STORE
+from rendezvous_raft.cluster.replication.raft.log.durable_log import DiskFull
+from rendezvous_raft.cluster.replication.raft.tools.inspect import NoDataDirectory
+from rendezvous_raft.cluster.replication.raft.tools.verify import verify_directory
+from rendezvous_raft.cluster.replication.store import STORE
 
 POINTS_AT_ONCE = 40
 """Number of disk copies that are in memory at a time."""

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from chaos.crash_points.lives import SEGMENT_BYTES, Life, payloads, seeded_rng, turns_until
-from rendezvous_raft.replication.raft.log.durable_log import DiskFull
+from rendezvous_raft.cluster.replication.raft.log.durable_log import DiskFull
 
 PATIENT_TURNS = 400
 """Enough iterations for a worker that makes one file operation in each."""

@@ -18,9 +18,9 @@ from typing import Any
 import uvloop
 
 from rendezvous_raft.__main__ import main
-from rendezvous_raft.cli.server import die_with
-from rendezvous_raft.replication.raft import snapshot_transfer
-from rendezvous_raft.replication.raft.rules.raft import Raft
+from rendezvous_raft.cluster.replication.raft import snapshot_transfer
+from rendezvous_raft.cluster.replication.raft.rules.raft import Raft
+from rendezvous_raft.operations.cli.server import die_with
 
 TICK_S = 0.005
 """Shorter turns add up between two ticks, so a reading is at most this much too high."""

@@ -27,10 +27,10 @@ from chaos.drill.site import REGIONS, SERVICE, TIMEOUT_S, Layout, Site
 from chaos.running.nodes import READY_TIMEOUT_S
 from chaos.running.stage import Void, evidence
 from rendezvous_raft import AsyncClient, BranchSpec
-from rendezvous_raft.admin.health import ask_digests
-from rendezvous_raft.admin.members import ask_members, leader_of
 from rendezvous_raft.devcluster.child_process import ChildProcess
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.operations.admin.health import ask_digests
+from rendezvous_raft.operations.admin.members import ask_members, leader_of
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole

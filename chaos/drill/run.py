@@ -21,7 +21,7 @@ from chaos.drill.evidence import Record
 from chaos.drill.incidents import INCIDENTS, Incident
 from chaos.drill.prometheus import FOR_S, NOT_INSTALLED, SCRAPE_S, Prometheus
 from chaos.drill.site import Site
-from rendezvous_raft.admin.health import check_health
+from rendezvous_raft.operations.admin.health import check_health
 
 BEFORE_S = 2 * SCRAPE_S
 """The healthy load before the fault."""

@@ -27,9 +27,9 @@ from chaos.drill.evidence import TIMED_OUT, Alert, Call
 from chaos.drill.prometheus import CLUSTER, RATE_S
 from chaos.running.hooks import Hooks, hooks_of
 from chaos.running.nodes import READY_TIMEOUT_S
-from rendezvous_raft.admin.scaling.ceilings import Ceilings
-from rendezvous_raft.admin.target import Target
+from rendezvous_raft.base.settings.toml import to_toml
 from rendezvous_raft.client import AsyncClient
+from rendezvous_raft.cluster.interceptor.dev import DevReplicas
 from rendezvous_raft.devcluster.cluster import (
     ClusterSettings,
     DevCluster,
@@ -41,9 +41,9 @@ from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.store import DevStore
 from rendezvous_raft.devcluster.topology import LOOPBACK, DevNode, free_ports
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.interceptor.dev import DevReplicas
 from rendezvous_raft.lab.replicated_log import LOG_APP
-from rendezvous_raft.settings.toml import to_toml
+from rendezvous_raft.operations.admin.scaling.ceilings import Ceilings
+from rendezvous_raft.operations.admin.target import Target
 from rendezvous_raft.tls.identity import ClientRole
 
 REGIONS = ("eu", "us")

@@ -5,7 +5,7 @@
     python -m chaos.model_check --all       also the large models
 
 Exits with 1 and a shortest trace if an invariant fails, and with 2 if a search is incomplete.
-rendezvous_raft/replication/DESIGN.md lists the invariants under "Model checking".
+rendezvous_raft/cluster/replication/DESIGN.md lists the invariants under "Model checking".
 """
 
 from __future__ import annotations

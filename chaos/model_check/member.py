@@ -21,17 +21,21 @@ from chaos.model_check import invariants
 from chaos.model_check.invariants import NO_HALT, View, Violation
 from chaos.model_check.models import Model
 from chaos.model_check.states import Layout, Numbering
+from rendezvous_raft.cluster.replication.raft.links.messages import (
+    FrameReader,
+    check_message,
+    encode_frame,
+)
+from rendezvous_raft.cluster.replication.raft.links.outbox import Outbox
+from rendezvous_raft.cluster.replication.raft.links.port import Sender
+from rendezvous_raft.cluster.replication.raft.log.durable_log import DurableLog, LogEntry
+from rendezvous_raft.cluster.replication.raft.log.metadata import Birth
+from rendezvous_raft.cluster.replication.raft.log.snapshots import SnapshotFile
+from rendezvous_raft.cluster.replication.raft.rules.due_changes import make_due_change
+from rendezvous_raft.cluster.replication.raft.rules.journal import Journal
+from rendezvous_raft.cluster.replication.raft.rules.raft import Host, Raft
 from rendezvous_raft.protocol.limits import RaftTimers
 from rendezvous_raft.protocol.membership import MemberConfig, Membership
-from rendezvous_raft.replication.raft.links.messages import FrameReader, check_message, encode_frame
-from rendezvous_raft.replication.raft.links.outbox import Outbox
-from rendezvous_raft.replication.raft.links.port import Sender
-from rendezvous_raft.replication.raft.log.durable_log import DurableLog, LogEntry
-from rendezvous_raft.replication.raft.log.metadata import Birth
-from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile
-from rendezvous_raft.replication.raft.rules.due_changes import make_due_change
-from rendezvous_raft.replication.raft.rules.journal import Journal
-from rendezvous_raft.replication.raft.rules.raft import Host, Raft
 from rendezvous_raft.types import NodeName, Region, Standing
 
 Event = tuple[Any, ...]

@@ -17,7 +17,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
-from rendezvous_raft.replication.raft.rules.syncobj import RaftState
+from rendezvous_raft.cluster.replication.raft.rules.syncobj import RaftState
 
 ValueT = TypeVar("ValueT", bound=Hashable)
 

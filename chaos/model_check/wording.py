@@ -8,7 +8,11 @@ from typing import Any
 from chaos.model_check.invariants import View
 from chaos.model_check.member import Event, read_message
 from chaos.model_check.models import Model
-from rendezvous_raft.replication.raft.log.payloads import COMMANDS, MEMBERSHIP, decode_membership
+from rendezvous_raft.cluster.replication.raft.log.payloads import (
+    COMMANDS,
+    MEMBERSHIP,
+    decode_membership,
+)
 
 _EVENTS = {
     "admit": "admits a new data directory for {}",

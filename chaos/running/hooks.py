@@ -21,14 +21,14 @@ from pathlib import Path
 from typing import Any
 
 from rendezvous_raft.__main__ import main
-from rendezvous_raft.core.commands import Command
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.results import Applied
-from rendezvous_raft.replication.raft.links import wire
-from rendezvous_raft.replication.raft.links.connections import Outbound
-from rendezvous_raft.replication.raft.links.messages import Frame, split_address
-from rendezvous_raft.replication.raft.log.files import RealFile
-from rendezvous_raft.system import syncing
+from rendezvous_raft.base.system import syncing
+from rendezvous_raft.cluster.core.commands import Command
+from rendezvous_raft.cluster.core.machine import StateMachine
+from rendezvous_raft.cluster.core.results import Applied
+from rendezvous_raft.cluster.replication.raft.links import wire
+from rendezvous_raft.cluster.replication.raft.links.connections import Outbound
+from rendezvous_raft.cluster.replication.raft.links.messages import Frame, split_address
+from rendezvous_raft.cluster.replication.raft.log.files import RealFile
 from rendezvous_raft.types import Service
 
 POLL_S = 0.02

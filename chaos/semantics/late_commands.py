@@ -10,8 +10,8 @@ import random
 
 from chaos.semantics.lines import command_of
 from chaos.semantics.memory import ulid
-from rendezvous_raft.core import batches
-from rendezvous_raft.core.commands import Command, RegisterBranches, RegisterMany
+from rendezvous_raft.cluster.core import batches
+from rendezvous_raft.cluster.core.commands import Command, RegisterBranches, RegisterMany
 from rendezvous_raft.types import CommandId, RequestId
 
 AT_MS = 1_800_000_000_000

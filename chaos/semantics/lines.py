@@ -14,9 +14,9 @@ from chaos.semantics.memory import ALL_TAGS
 from chaos.semantics.model import NOWHERE, Branch, Scope
 from chaos.semantics.parts import parts
 from chaos.semantics.reference import core_branch, core_scope, model_branch, model_scope
-from rendezvous_raft.core import commands as c
-from rendezvous_raft.core import events as e
-from rendezvous_raft.core import results as r
+from rendezvous_raft.cluster.core import commands as c
+from rendezvous_raft.cluster.core import events as e
+from rendezvous_raft.cluster.core import results as r
 from rendezvous_raft.types import (
     BranchId,
     CommandId,

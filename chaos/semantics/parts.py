@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from rendezvous_raft.core.commands import RegisterBranches, RegisterMany
-from rendezvous_raft.core.events import Event, RunChanged
+from rendezvous_raft.cluster.core.commands import RegisterBranches, RegisterMany
+from rendezvous_raft.cluster.core.events import Event, RunChanged
 
 
 def parts(command: RegisterMany) -> Iterator[RegisterBranches | None]:

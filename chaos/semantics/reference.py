@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from chaos.semantics.model import NOWHERE, Branch, Lease, Member, Model, Scope
 from chaos.semantics.parts import parts
-from rendezvous_raft.core import commands as c
-from rendezvous_raft.core import results as r
-from rendezvous_raft.core.model import State
+from rendezvous_raft.cluster.core import commands as c
+from rendezvous_raft.cluster.core import results as r
+from rendezvous_raft.cluster.core.model import State
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,

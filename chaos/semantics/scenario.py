@@ -66,12 +66,12 @@ from chaos.semantics.lines import (
 )
 from chaos.semantics.model import Scope
 from chaos.semantics.reference import Reference, core_scope, differences
-from rendezvous_raft.core import commands as c
-from rendezvous_raft.core import groups, queries
-from rendezvous_raft.core.invariants import History, check_basic, check_delta
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.results import Rejected
-from rendezvous_raft.core.snapshot import digest
+from rendezvous_raft.cluster.core import commands as c
+from rendezvous_raft.cluster.core import groups, queries
+from rendezvous_raft.cluster.core.invariants import History, check_basic, check_delta
+from rendezvous_raft.cluster.core.machine import StateMachine
+from rendezvous_raft.cluster.core.results import Rejected
+from rendezvous_raft.cluster.core.snapshot import digest
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import BranchId, CommandId, LeaseId, Region, RequestId, Service
 

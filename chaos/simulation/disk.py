@@ -22,11 +22,11 @@ from chaos.crash_points.memory_files import Crash, MemoryFiles
 from chaos.simulation.loop import ProcessLoop
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.stable_log import SegmentFile, StableLog, WrittenEntry
-from rendezvous_raft.replication.raft.log.directory import LOCK_NAME
-from rendezvous_raft.replication.raft.log.files import Closeable, OpenFile
-from rendezvous_raft.replication.raft.log.metadata import FILE_NAME, MetadataFile, Owner
-from rendezvous_raft.replication.raft.log.segments import HEADER_BYTES, Kind, unpack_header
-from rendezvous_raft.replication.raft.log.snapshots import SUFFIX
+from rendezvous_raft.cluster.replication.raft.log.directory import LOCK_NAME
+from rendezvous_raft.cluster.replication.raft.log.files import Closeable, OpenFile
+from rendezvous_raft.cluster.replication.raft.log.metadata import FILE_NAME, MetadataFile, Owner
+from rendezvous_raft.cluster.replication.raft.log.segments import HEADER_BYTES, Kind, unpack_header
+from rendezvous_raft.cluster.replication.raft.log.snapshots import SUFFIX
 
 T = TypeVar("T")
 

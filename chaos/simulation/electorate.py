@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from chaos.simulation.stable_log import StableLog
+from rendezvous_raft.cluster.replication.raft.log.metadata import UNNAMED, Birth
+from rendezvous_raft.cluster.replication.raft.log.payloads import MEMBERSHIP, decode_membership
 from rendezvous_raft.protocol.membership import MemberConfig, Membership
-from rendezvous_raft.replication.raft.log.metadata import UNNAMED, Birth
-from rendezvous_raft.replication.raft.log.payloads import MEMBERSHIP, decode_membership
 from rendezvous_raft.types import Standing
 
 

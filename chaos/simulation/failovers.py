@@ -15,8 +15,8 @@ from chaos.simulation.disk import DiskSpeed
 from chaos.simulation.host import Host
 from chaos.simulation.profile import Profile
 from chaos.simulation.world import Report, World
-from rendezvous_raft.core.commands import Barrier
-from rendezvous_raft.core.results import Applied
+from rendezvous_raft.cluster.core.commands import Barrier
+from rendezvous_raft.cluster.core.results import Applied
 from rendezvous_raft.protocol.limits import RaftTimers
 from rendezvous_raft.types import CommandId
 

@@ -23,7 +23,7 @@ from chaos.simulation.profile import Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.trace import Trace
 from rendezvous_raft import errors
-from rendezvous_raft.replication.raft.tools.new_cluster import SavedState
+from rendezvous_raft.cluster.replication.raft.tools.new_cluster import SavedState
 
 CALLS = ("fsync_dir", "write", "create", "allocate", "rename", "unlink")
 """File operations that can fail, besides `fdatasync`."""

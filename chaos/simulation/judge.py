@@ -14,26 +14,26 @@ from typing import Any
 from chaos.semantics.parts import singly
 from chaos.simulation.electorate import Electorate, NodeRecord
 from chaos.simulation.stable_log import StableLog, WrittenEntry
-from rendezvous_raft.core import snapshot
-from rendezvous_raft.core.commands import (
+from rendezvous_raft.cluster.core import snapshot
+from rendezvous_raft.cluster.core.commands import (
     CloseBranches,
     Command,
     RegisterBranches,
     RegisterMany,
     RegisterRequest,
 )
-from rendezvous_raft.core.invariants import check_basic
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.results import Applied
-from rendezvous_raft.core.runs import Run
+from rendezvous_raft.cluster.core.invariants import check_basic
+from rendezvous_raft.cluster.core.machine import StateMachine
+from rendezvous_raft.cluster.core.results import Applied
+from rendezvous_raft.cluster.core.runs import Run
+from rendezvous_raft.cluster.replication.codec import decode_entry
+from rendezvous_raft.cluster.replication.machines import CodecError
+from rendezvous_raft.cluster.replication.raft.links.handshakes import Handshake
+from rendezvous_raft.cluster.replication.raft.log.metadata import NO_EPOCH, Birth
+from rendezvous_raft.cluster.replication.raft.log.payloads import COMMANDS, MEMBERSHIP
+from rendezvous_raft.cluster.replication.raft.log.recovery import LogEntry
+from rendezvous_raft.cluster.replication.raft.rules.journal import Journal
 from rendezvous_raft.protocol.membership import Membership
-from rendezvous_raft.replication.codec import decode_entry
-from rendezvous_raft.replication.machines import CodecError
-from rendezvous_raft.replication.raft.links.handshakes import Handshake
-from rendezvous_raft.replication.raft.log.metadata import NO_EPOCH, Birth
-from rendezvous_raft.replication.raft.log.payloads import COMMANDS, MEMBERSHIP
-from rendezvous_raft.replication.raft.log.recovery import LogEntry
-from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.types import NodeName
 
 DIGEST_INTERVAL = 64

@@ -22,6 +22,7 @@ from chaos.simulation.profile import Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.trace import Trace
 from rendezvous_raft import errors
+from rendezvous_raft.cluster.replication.raft.tools.new_cluster import SavedState
 from rendezvous_raft.protocol.membership import (
     AddMember,
     MemberConfig,
@@ -29,7 +30,6 @@ from rendezvous_raft.protocol.membership import (
     MembershipChange,
     RemoveMember,
 )
-from rendezvous_raft.replication.raft.tools.new_cluster import SavedState
 from rendezvous_raft.types import NodeName, Standing
 
 TRIES_MAX = 10

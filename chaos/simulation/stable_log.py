@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from rendezvous_raft.replication.raft.log.metadata import Epoch
+from rendezvous_raft.cluster.replication.raft.log.metadata import Epoch
 
 _HEAD = struct.Struct("<IBQQ")
 """The start of a frame: the length of its payload, its kind, the index and the term."""

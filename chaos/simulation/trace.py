@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterator
 
 from chaos.simulation.scheduler import Scheduler
-from rendezvous_raft.replication.raft.links.messages import FrameError, FrameReader
+from rendezvous_raft.cluster.replication.raft.links.messages import FrameError, FrameReader
 
 _TIME = struct.Struct("<d")
 _LONG = 24

@@ -16,7 +16,7 @@ from chaos.simulation.failovers import between_regions
 from chaos.simulation.host import Host
 from chaos.simulation.world import Report, World
 from rendezvous_raft import errors
-from rendezvous_raft.core.commands import Barrier
+from rendezvous_raft.cluster.core.commands import Barrier
 from rendezvous_raft.types import CommandId, NodeName
 
 WRITES_RESUME = "a transfer pauses writes for at most an election timeout and the election"

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from chaos.simulation.host import Host
 from chaos.simulation.profile import Profile
 from chaos.simulation.world import Report, World
-from rendezvous_raft.core.commands import RegisterRequest
-from rendezvous_raft.core.results import Applied
-from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
+from rendezvous_raft.cluster.core.commands import RegisterRequest
+from rendezvous_raft.cluster.core.results import Applied
+from rendezvous_raft.cluster.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.types import CommandId, RequestId
 
 SET_UP = "the accident leads to two histories"

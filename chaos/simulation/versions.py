@@ -23,7 +23,7 @@ from chaos.simulation.profile import OLD_VERSION, Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.workload import Facts
 from rendezvous_raft import errors
-from rendezvous_raft.core.commands import (
+from rendezvous_raft.cluster.core.commands import (
     BATCHES_VERSION,
     EVIDENCE_VERSION,
     ActivateVersion,
@@ -33,7 +33,7 @@ from rendezvous_raft.core.commands import (
     Command,
     RegisterMany,
 )
-from rendezvous_raft.core.events import (
+from rendezvous_raft.cluster.core.events import (
     BranchClosed,
     BranchOpened,
     Event,
@@ -41,8 +41,8 @@ from rendezvous_raft.core.events import (
     RequestOpened,
     RunChanged,
 )
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.replication.codec import COMMAND_VERSION, encode_command
+from rendezvous_raft.cluster.core.machine import StateMachine
+from rendezvous_raft.cluster.replication.codec import COMMAND_VERSION, encode_command
 from rendezvous_raft.types import CommandId
 
 PAUSE_S = 1.0

@@ -26,12 +26,12 @@ from chaos.simulation.profile import Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.workload import REGIONS, Facts
 from rendezvous_raft import errors
-from rendezvous_raft.core.commands import Close, Scope
-from rendezvous_raft.core.results import BranchesClosed
-from rendezvous_raft.node.calls import BranchClosing, Freshness, WaitAnswer, WaitQuery
-from rendezvous_raft.node.conditions import Waiter
-from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.wait_groups import Members
+from rendezvous_raft.cluster.core.commands import Close, Scope
+from rendezvous_raft.cluster.core.results import BranchesClosed
+from rendezvous_raft.cluster.node.calls import BranchClosing, Freshness, WaitAnswer, WaitQuery
+from rendezvous_raft.cluster.node.conditions import Waiter
+from rendezvous_raft.cluster.node.node import Node
+from rendezvous_raft.cluster.node.wait_groups import Members
 from rendezvous_raft.types import (
     BranchId,
     Consistency,

@@ -20,9 +20,9 @@ from chaos.simulation.judge import Judge
 from chaos.simulation.profile import Profile
 from chaos.simulation.scheduler import Scheduler
 from rendezvous_raft import errors
-from rendezvous_raft.core import groups, queries
-from rendezvous_raft.core.model import State
-from rendezvous_raft.node.calls import (
+from rendezvous_raft.cluster.core import groups, queries
+from rendezvous_raft.cluster.core.model import State
+from rendezvous_raft.cluster.node.calls import (
     BranchIsClosed,
     BranchIsOpen,
     SubscriptionEvent,

@@ -23,8 +23,8 @@ from chaos.simulation.profile import Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.trace import Trace
 from rendezvous_raft import errors
-from rendezvous_raft.core import batches
-from rendezvous_raft.core.commands import (
+from rendezvous_raft.cluster.core import batches
+from rendezvous_raft.cluster.core.commands import (
     BATCHES_VERSION,
     RUNS_VERSION,
     Barrier,
@@ -37,8 +37,8 @@ from rendezvous_raft.core.commands import (
     RegisterMany,
     RegisterRequest,
 )
-from rendezvous_raft.core.results import Applied
-from rendezvous_raft.core.runs import RUN_MIN
+from rendezvous_raft.cluster.core.results import Applied
+from rendezvous_raft.cluster.core.runs import RUN_MIN
 from rendezvous_raft.types import BranchId, BranchKind, CommandId, Region, RequestId, Service
 
 REGIONS = (Region("eu"), Region("us"), Region("ap"))

@@ -28,12 +28,12 @@ from chaos.simulation.versions import Versions
 from chaos.simulation.waits import Waiters
 from chaos.simulation.watchers import Watchers
 from chaos.simulation.workload import Clients, Outcomes
-from rendezvous_raft.core.commands import Barrier
-from rendezvous_raft.core.events import RequestExpired
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.results import Applied
+from rendezvous_raft.cluster.core.commands import Barrier
+from rendezvous_raft.cluster.core.events import RequestExpired
+from rendezvous_raft.cluster.core.machine import StateMachine
+from rendezvous_raft.cluster.core.results import Applied
+from rendezvous_raft.cluster.replication.raft.tools.new_cluster import SavedState
 from rendezvous_raft.protocol.membership import MemberConfig, Membership
-from rendezvous_raft.replication.raft.tools.new_cluster import SavedState
 from rendezvous_raft.types import CommandId, NodeName
 
 POLL_S = 0.05

@@ -23,15 +23,15 @@ from pydantic import (
     model_validator,
 )
 
-from rendezvous_raft.admin.machines import TLS, member_settings, monitor_settings
-from rendezvous_raft.admin.watch_files import WatchFiles
+from rendezvous_raft.base.settings import inputs
+from rendezvous_raft.base.settings.addresses import matching
+from rendezvous_raft.base.settings.loader import SettingsTable, describe_faults
+from rendezvous_raft.base.settings.node import MemberSettings
+from rendezvous_raft.base.settings.toml import to_toml
 from rendezvous_raft.monitor.settings import WATCHES_MAX, WatchConfig
+from rendezvous_raft.operations.admin.machines import TLS, member_settings, monitor_settings
+from rendezvous_raft.operations.admin.watch_files import WatchFiles
 from rendezvous_raft.protocol.membership import MEMBERS_MAX
-from rendezvous_raft.settings import inputs
-from rendezvous_raft.settings.addresses import matching
-from rendezvous_raft.settings.loader import SettingsTable, describe_faults
-from rendezvous_raft.settings.node import MemberSettings
-from rendezvous_raft.settings.toml import to_toml
 
 GRPC_PORT, HTTP_PORT, RAFT_PORT = 7600, 7601, 7602
 FIRST_NODE, FIRST_MONITOR, DASHBOARDS = 10, 20, 25

@@ -41,7 +41,7 @@ from deploy.aws.launching import DISK, Size, explain, start, wanted_size
 from deploy.aws.layout import Layout
 from deploy.aws.network import check_zone, firewall, network, peering
 from deploy.aws.permissions import permissions, policy, role_name
-from rendezvous_raft.admin.machines import PYTHON_CHOICE, UNITS, packaged, shell_script
+from rendezvous_raft.operations.admin.machines import PYTHON_CHOICE, UNITS, packaged, shell_script
 
 ROOT = Path(__file__).resolve().parents[2]
 PARAMETER_BYTES_MAX = 8192

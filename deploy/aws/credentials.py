@@ -9,7 +9,11 @@ from functools import partial
 from deploy.aws.account import Account, Refused, Step
 from deploy.aws.calls import exists
 from deploy.aws.cluster import Machine, Region, read_watches, watch_files
-from rendezvous_raft.admin.machines import CERTIFICATE_LIFETIME, is_outdated, monitor_certificate
+from rendezvous_raft.operations.admin.machines import (
+    CERTIFICATE_LIFETIME,
+    is_outdated,
+    monitor_certificate,
+)
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole
 

@@ -1,5 +1,5 @@
 # Continues install.sh on a machine with a node, a monitor or a gateway. It fetches what only this
-# machine may read. rendezvous_raft/admin/files/install_service.sh follows.
+# machine may read. rendezvous_raft/operations/admin/files/install_service.sh follows.
 python=${pythons%% *}
 pythons=$python # dnf installs the best one, so no other may stand in
 install_python() {

@@ -28,7 +28,7 @@ from deploy.aws.creation import installation, release_tags
 from deploy.aws.credentials import secret_names, secrets
 from deploy.aws.launching import Size, remember, size_of
 from deploy.aws.planning import Member
-from rendezvous_raft.admin.machines import TLS, shell_script
+from rendezvous_raft.operations.admin.machines import TLS, shell_script
 from rendezvous_raft.tls.certificates import CertificateError, parse_certificates
 from rendezvous_raft.types import Standing
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client import results
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.system import clock
 from rendezvous_raft.types import ReadLevel, Status, WaitOutcome
 
 NO_NODE = "rendezvous-is-disabled.invalid:7600"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from rendezvous_raft.base.settings import inputs
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.settings import inputs
 
 if TYPE_CHECKING:
     from rendezvous_raft.tls.client_files import ClientTlsFiles

@@ -35,7 +35,7 @@ from typing import Any, TypeVar, cast
 
 import grpc
 
-from rendezvous_raft.system import Logger, clock, process
+from rendezvous_raft.base.system import Logger, clock, process
 
 LIBRARIES = ("gevent", "eventlet")
 POLL_S_MIN = 0.001

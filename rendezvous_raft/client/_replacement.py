@@ -30,9 +30,9 @@ from typing import Any
 
 import grpc
 
+from rendezvous_raft.base.system import clock, process
+from rendezvous_raft.base.system.process import timer
 from rendezvous_raft.client.background import END_S_MAX
-from rendezvous_raft.system import clock, process
-from rendezvous_raft.system.process import timer
 
 PAUSE_S_MIN = 0.1
 """The pause after the first candidate. Each further pause is twice as long."""

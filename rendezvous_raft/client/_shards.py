@@ -15,9 +15,9 @@ from typing import Any
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client._policy import ANY, Retries
 from rendezvous_raft.protocol.shard_map import HOME, Shard, ShardMap, request_id_in, shard_of
-from rendezvous_raft.system import clock
 
 AVOID_S = 30.0
 """How long a shard gets no new requests after all its endpoints have failed a write."""

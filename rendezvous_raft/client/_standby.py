@@ -26,11 +26,11 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakMethod
 
+from rendezvous_raft.base.system import clock
+from rendezvous_raft.base.system.process import timer
 from rendezvous_raft.client._calls import Call, HealthCheck
 from rendezvous_raft.client._pipeline import TIMER_S_PER_CALL, AnyItem
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, Unavailable
-from rendezvous_raft.system import clock
-from rendezvous_raft.system.process import timer
 
 LEAD_S = 1.5
 """The preparation begins this long before a wait's timeout. A first call with TLS takes four round

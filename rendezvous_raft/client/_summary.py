@@ -14,13 +14,13 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from rendezvous_raft.base.system import Logger, clock
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.context.value import SUMMARY_SERVICE
 from rendezvous_raft.errors import RendezvousError, RequestNotFound
 from rendezvous_raft.protocol.call_limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
-from rendezvous_raft.system import Logger, clock
 
 PATIENCE_S = 90.0
 """How long the sender tries while the cluster is up."""

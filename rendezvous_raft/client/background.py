@@ -23,11 +23,11 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
+from rendezvous_raft.base.system import Logger, clock, process
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, entered_session
 from rendezvous_raft.context.request_writes import hurry_hooks
 from rendezvous_raft.errors import Overloaded
-from rendezvous_raft.system import Logger, clock, process
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._policy import Retries

@@ -35,6 +35,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
+from rendezvous_raft.base.system import clock, process
 from rendezvous_raft.client import background, evidence
 from rendezvous_raft.client._calls import Call
 from rendezvous_raft.client._messages import (
@@ -50,7 +51,6 @@ from rendezvous_raft.client.queue_budget import FULL, WeakSession, budget
 from rendezvous_raft.context import Session, variables_of
 from rendezvous_raft.errors import Overloaded, RendezvousError, Unavailable, UnknownName
 from rendezvous_raft.protocol.window import BacklogWindow, Window
-from rendezvous_raft.system import clock, process
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._async_client import AsyncClient

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
+from rendezvous_raft.base.system import Logger, clock, once, optional_counter, process
 from rendezvous_raft.client.results import (
     RegisterBranchesResult,
     RegisterBranchResult,
@@ -17,7 +18,6 @@ from rendezvous_raft.client.results import (
 )
 from rendezvous_raft.errors import UnknownName
 from rendezvous_raft.protocol.call_limits import CLOCK_SKEW_MS_MAX
-from rendezvous_raft.system import Logger, clock, once, optional_counter, process
 
 NAMES_MAX = 1_000
 """How many names get their own warning and count. All further names are counted as `OTHERS`."""

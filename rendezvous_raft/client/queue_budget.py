@@ -13,8 +13,8 @@ import _thread
 from collections.abc import Collection
 from weakref import ref
 
+from rendezvous_raft.base.system import process
 from rendezvous_raft.context import Session
-from rendezvous_raft.system import process
 
 BYTES_MAX = 28_000_000
 """What all queues of a process hold together. With the calls in flight, that stays below 32 MB."""

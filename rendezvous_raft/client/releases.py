@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client import _messages
 from rendezvous_raft.client._calls import Call, Routes
 from rendezvous_raft.client._policy import CallKind, Retries
-from rendezvous_raft.system import clock
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._async_client import AsyncClient

@@ -24,12 +24,12 @@ from functools import partial
 from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
+from rendezvous_raft.base.system import clock, process
 from rendezvous_raft.client import background, evidence
 from rendezvous_raft.client.queue_budget import FULL, budget
 from rendezvous_raft.context import Session, entered_session
 from rendezvous_raft.errors import Overloaded, Unavailable
 from rendezvous_raft.protocol.window import Window
-from rendezvous_raft.system import clock, process
 
 THREAD_BYTES = 100_000
 """The memory of a thread that makes calls."""

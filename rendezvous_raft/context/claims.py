@@ -18,12 +18,12 @@ marker. Its first read takes a checkpoint. Its tasks get `d=shop-01J…`.
 
 from __future__ import annotations
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, IN_FLIGHT, UNREPORTED
 from rendezvous_raft.context.session import Session
 from rendezvous_raft.context.value import LOST, RendezvousContext
 from rendezvous_raft.protocol.call_limits import CONTEXT_BRANCHES_MAX
-from rendezvous_raft.system import clock
 
 PATIENCE_S = 2.0
 """For how long after a request's arrival its claimed branches may still be registered."""

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import math
 
+from rendezvous_raft.base.system import Logger, clock, once
 from rendezvous_raft.context.handling import Handling
-from rendezvous_raft.system import Logger, clock, once
 
 PLACES_MAX = 100
 """Places in the code of which a process warns."""
@@ -33,7 +33,7 @@ def note_write(request_id: str, handling: Handling, *, is_announced: bool) -> No
     global _written_s  # noqa: PLW0603 - a fact about the whole process
     _written_s = max(_written_s, clock.monotonic())
     if (handling.has_ended or handling.quiet_s) and not is_announced:
-        from rendezvous_raft.system.callers import place_in_application  # noqa: PLC0415 - rare
+        from rendezvous_raft.base.system.callers import place_in_application  # noqa: PLC0415 - rare
 
         _written_s = math.inf
         if once.is_first(LATE_WRITE, place := place_in_application(), causes_max=PLACES_MAX):

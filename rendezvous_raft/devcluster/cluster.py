@@ -26,6 +26,7 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Literal, Self
 
+from rendezvous_raft.base.settings.node import DEV_MONITOR_FILE_VARIABLE
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.devcluster.node_process import (
     NodeFailed,
@@ -46,7 +47,6 @@ from rendezvous_raft.devcluster.topology import (
     plan_store,
 )
 from rendezvous_raft.protocol.limits import NODE_NAME_PATTERN
-from rendezvous_raft.settings.node import DEV_MONITOR_FILE_VARIABLE
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole
@@ -179,7 +179,7 @@ def node_command(_node: DevNode, config_path: Path) -> Sequence[str]:
 def monitor_command(config_path: Path) -> Sequence[str]:
     """Returns the command of the monitor, which the kernel kills when this process dies."""
     script = (
-        "import sys; from rendezvous_raft.cli import app, server;"
+        "import sys; from rendezvous_raft.operations.cli import app, server;"
         " server.die_with(int(sys.argv.pop(1))); app.main()"
     )
     run = (sys.executable, "-c", script, str(os.getpid()), "monitor", "run")

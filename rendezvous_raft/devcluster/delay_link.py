@@ -32,8 +32,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Self, cast
 
-from rendezvous_raft.system import timers
-from rendezvous_raft.system.listening import close_server
+from rendezvous_raft.base.system import timers
+from rendezvous_raft.base.system.listening import close_server
 
 LOOPBACK = "127.0.0.1"
 HELD_BYTES_MAX = 16 * 1024 * 1024

@@ -23,8 +23,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
+from rendezvous_raft.base.system.listening import close_server
 from rendezvous_raft.devcluster.topology import LOOPBACK
-from rendezvous_raft.system.listening import close_server
 
 ARGUMENTS_MAX = 10_000
 """Arguments of one command."""

@@ -22,8 +22,8 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from rendezvous_raft.settings.inputs import parse_duration
-from rendezvous_raft.settings.toml import to_toml
+from rendezvous_raft.base.settings.inputs import parse_duration
+from rendezvous_raft.base.settings.toml import to_toml
 
 LOOPBACK = "127.0.0.1"
 PORTS_PER_NODE = 10

@@ -32,6 +32,7 @@ from boto3.dynamodb.types import TypeSerializer
 from botocore.client import BaseClient
 from botocore.exceptions import ClientError
 
+from rendezvous_raft.base.system import Logger
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.instrument.instrumentor import Instrumentor
@@ -54,7 +55,6 @@ from rendezvous_raft.shims.branch_list import (
 )
 from rendezvous_raft.shims.dynamodb import mark, mark_update, write_together
 from rendezvous_raft.shims.dynamodb_expressions import EMPTY_LIST, modernize
-from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.reads.unprotected import count_in_trace
 

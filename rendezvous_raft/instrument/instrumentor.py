@@ -21,6 +21,8 @@ from contextlib import (
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from rendezvous_raft.base.system import once
+from rendezvous_raft.base.system.callers import place_in_application
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.patching.patcher import (
@@ -33,8 +35,6 @@ from rendezvous_raft.instrument.request.incoming import use_shards_of
 from rendezvous_raft.instrument.rule import Rule, check_mode
 from rendezvous_raft.instrument.warnings.unmatched_patterns import UnmatchedPatterns
 from rendezvous_raft.protocol.off_switch import is_disabled
-from rendezvous_raft.system import once
-from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking.blocks import is_tracked, suppress
 from rendezvous_raft.tracking.reads import observations, unprotected
 from rendezvous_raft.tracking.reads.reader import Reader

@@ -21,11 +21,11 @@ import re
 from collections.abc import Awaitable, Iterable
 from typing import Any, Self
 
+from rendezvous_raft.base.system import Logger, clock
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.instrumentor import Instrumentor, NotSupported
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.warnings.unmatched_patterns import UnmatchedPatterns
-from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import REFUSAL_S
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, tracks_any
 from rendezvous_raft.tracking.read_source import Source

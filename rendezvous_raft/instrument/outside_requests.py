@@ -34,6 +34,7 @@ from typing import Any, Self, cast
 from weakref import ref
 
 from rendezvous_raft import context
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import Session, current_session, use_session, workload
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument.patching.patcher import Always, Hook, Library, LibraryPatcher
@@ -42,7 +43,6 @@ from rendezvous_raft.instrument.request.fresh_block import fresh
 from rendezvous_raft.instrument.transports.threads import submit_within_blocks
 from rendezvous_raft.instrument.warnings import unsupported_libraries
 from rendezvous_raft.propagation.calls import note_message
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import current_blocks, run_within
 from rendezvous_raft.tracking.script_session import ScriptSession, committed_markers
 

@@ -189,7 +189,7 @@ check_for_monitors = partial(check_mode, works_standalone=False)
 
 def needs_cluster(cause: str) -> str:
     """Returns the message for a setting or a call that cannot work standalone."""
-    from rendezvous_raft.system.manual import locate  # noqa: PLC0415 - it loads `logging`
+    from rendezvous_raft.base.system.manual import locate  # noqa: PLC0415 - it loads `logging`
 
     guide = locate("deploy/README.md")
     return f"needs a cluster, because {cause}. Remove it, or set standalone = false and see {guide}"

@@ -13,8 +13,8 @@ from importlib.util import find_spec
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, get_type_hints
 
+from rendezvous_raft.base.settings import inputs
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.settings import inputs
 
 if TYPE_CHECKING:
     from pathlib import Path

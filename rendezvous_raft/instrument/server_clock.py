@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import with_hint
-from rendezvous_raft.system import clock
 
 CLOCK_ERROR_MS_MAX = 60_000
 """How far the time in a branch id may differ from the server's clock. `ServerClock` says why."""

@@ -21,6 +21,7 @@ from sqlalchemy import Connection
 from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.util import await_only
 
+from rendezvous_raft.base.sql_drivers import SQLALCHEMY_DIALECTS
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.sql.adapters import sqlalchemy_fallback
@@ -43,7 +44,6 @@ from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.dialects import MYSQL, POSTGRES
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
-from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
 from rendezvous_raft.tracking.blocks import suppress as uninstrumented
 from rendezvous_raft.tracking.sync_async import run_now
 

@@ -26,16 +26,16 @@ from typing import Any, NamedTuple, Protocol
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
 from rendezvous_raft._proto.rendezvous.v1.types_pb2 import Scope
-from rendezvous_raft.admin.load import Tally, drive, sleep_until
+from rendezvous_raft.base.observability.logs import configure_logs
 from rendezvous_raft.client import AsyncClient, BranchSpec
+from rendezvous_raft.cluster.core.past import split_branch_id
 from rendezvous_raft.context import Session, use_context, use_session
-from rendezvous_raft.core.past import split_branch_id
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.etcd import MONITOR_PAUSE_S, OPERATIONS_MAX, EtcdClient, Operation
 from rendezvous_raft.lab.local_cluster import PATIENCE_S, REGIONS, SERVICE, own_channel
 from rendezvous_raft.monitor import close_visible_branches
-from rendezvous_raft.observability.logs import configure_logs
+from rendezvous_raft.operations.admin.load import Tally, drive, sleep_until
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.tracking.reads.required_writes import (

@@ -20,14 +20,6 @@ import grpc
 import uvloop
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.admin.load import (
-    LoadProcess,
-    Tally,
-    drive,
-    load_process,
-    load_processes,
-    together,
-)
 from rendezvous_raft.client import AsyncClient, BranchSpec, Client
 from rendezvous_raft.client.results import RegisterBranchResult
 from rendezvous_raft.devcluster.cluster import DevCluster
@@ -46,6 +38,14 @@ from rendezvous_raft.lab.local_cluster import (
     until,
 )
 from rendezvous_raft.lab.report import Panel, Report, Row, ratio
+from rendezvous_raft.operations.admin.load import (
+    LoadProcess,
+    Tally,
+    drive,
+    load_process,
+    load_processes,
+    together,
+)
 
 Announce = Callable[[str], None]
 """Tells the user what is being measured now."""

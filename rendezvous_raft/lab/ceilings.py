@@ -18,8 +18,6 @@ import redis.asyncio
 import uvloop
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.admin.load import Tally, drive, load_process, load_processes, together
-from rendezvous_raft.admin.scaling.ceilings import UNITS, Ceilings
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, MonitorSettings
 from rendezvous_raft.devcluster.shards import running_gateway
@@ -35,6 +33,14 @@ from rendezvous_raft.lab.local_cluster import (
 from rendezvous_raft.lab.per_core import measure_callers
 from rendezvous_raft.lab.report import Panel, Report, Row, ratio
 from rendezvous_raft.lab.stores.redis import RedisServer
+from rendezvous_raft.operations.admin.load import (
+    Tally,
+    drive,
+    load_process,
+    load_processes,
+    together,
+)
+from rendezvous_raft.operations.admin.scaling.ceilings import UNITS, Ceilings
 from rendezvous_raft.shims.redis import AsyncRedisShim
 
 BACKLOG = 2_000

@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 import grpc
 from google.protobuf import descriptor_pb2, message_factory
 
-from rendezvous_raft.admin.load import Tally
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.devcluster.topology import LOOPBACK, RegionLatencies, free_ports
 from rendezvous_raft.lab.local_cluster import (
@@ -33,6 +32,7 @@ from rendezvous_raft.lab.stores.process import (
     accepts_connections,
     find_program,
 )
+from rendezvous_raft.operations.admin.load import Tally
 
 OPERATIONS_MAX = 1_000
 """Operations in one transaction."""

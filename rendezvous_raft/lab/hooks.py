@@ -14,7 +14,7 @@ from pathlib import Path
 
 import aiohttp
 
-from rendezvous_raft.admin.load import Tally
+from rendezvous_raft.base.settings.toml import to_toml
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.context import CONTEXT_HEADER
 from rendezvous_raft.devcluster.node_process import NodeProcess
@@ -23,9 +23,9 @@ from rendezvous_raft.lab.capacity import Announce
 from rendezvous_raft.lab.local_cluster import SERVICE
 from rendezvous_raft.lab.report import Panel, Report
 from rendezvous_raft.lab.stores.sql import PostgresStore
+from rendezvous_raft.operations.admin.load import Tally
 from rendezvous_raft.protocol.hooks import REASON_HEADER
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.settings.toml import to_toml
 from rendezvous_raft.types import NoCheckpoint
 
 REGION = "us"

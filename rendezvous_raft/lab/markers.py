@@ -18,7 +18,6 @@ from pathlib import Path
 import asyncpg
 import redis
 
-from rendezvous_raft.admin.load import drive
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import Rule, confirm_writes
 from rendezvous_raft.instrument.redis import RedisInstrumentor
@@ -30,6 +29,7 @@ from rendezvous_raft.lab.local_cluster import SERVICE
 from rendezvous_raft.lab.report import Panel, Report
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.lab.stores.sql import PostgresStore
+from rendezvous_raft.operations.admin.load import drive
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TABLE
 from rendezvous_raft.testing import TestServer

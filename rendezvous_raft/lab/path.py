@@ -28,7 +28,6 @@ from typing import Any, Literal
 import redis
 import redis.asyncio
 
-from rendezvous_raft.admin.load import LoadProcess, Tally, drive, load_process
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.context import RendezvousContext, use_context, use_session
 from rendezvous_raft.devcluster.cluster import MonitorSettings
@@ -49,6 +48,7 @@ from rendezvous_raft.lab.local_cluster import (
 )
 from rendezvous_raft.lab.report import Panel, Report, ratio
 from rendezvous_raft.lab.stores.redis import RedisServer, connect
+from rendezvous_raft.operations.admin.load import LoadProcess, Tally, drive, load_process
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole

@@ -17,13 +17,13 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from rendezvous_raft.admin.load import LoadProcess, Tally, load_process
 from rendezvous_raft.lab.callers import ETCD, KINDS, OURS, Load, Monitors
 from rendezvous_raft.lab.capacity import SETUP, Announce
 from rendezvous_raft.lab.etcd import etcd_cluster
 from rendezvous_raft.lab.local_cluster import cpu_seconds, local_cluster, metrics_of, total
 from rendezvous_raft.lab.quotas import SLOW_TIMERS, quotas
 from rendezvous_raft.lab.report import Panel, Report, Row, ratio
+from rendezvous_raft.operations.admin.load import LoadProcess, Tally, load_process
 
 SERVERS = ("leader", "reader", "third")
 """The writers call the first server, and the readers the second."""

@@ -17,13 +17,13 @@ from collections.abc import Awaitable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from rendezvous_raft.admin.load import Tally
 from rendezvous_raft.client import AsyncClient, MemberSpec
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
 from rendezvous_raft.lab.capacity import Announce
 from rendezvous_raft.lab.local_cluster import SERVICE, let_lead
 from rendezvous_raft.lab.report import Panel, Report, Row
+from rendezvous_raft.operations.admin.load import Tally
 
 REGIONS = ("eu", "us", "ap")
 CALLS = ("register", "close", "release", "wait", "check")

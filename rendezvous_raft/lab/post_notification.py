@@ -22,6 +22,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from rendezvous_raft.base.system.installation import install_command
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import DevCluster, NodeEvent
 from rendezvous_raft.devcluster.node_process import NodeFailed, fetch_status
@@ -35,7 +36,6 @@ from rendezvous_raft.lab.traces import (
 )
 from rendezvous_raft.lab.trial import STANDALONE_DATASTORES, Mode, Progress, Trial, TrialSettings
 from rendezvous_raft.lab.workload import SERVICE, Coordination, Load, Request
-from rendezvous_raft.system.installation import install_command
 
 OVERWRITES_SHARE = 10
 """One pair of overwriting requests for this many posts."""

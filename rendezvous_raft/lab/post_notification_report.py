@@ -23,7 +23,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
-from rendezvous_raft.admin.figures import Distribution
 from rendezvous_raft.devcluster.cluster import NodeChange, NodeEvent
 from rendezvous_raft.lab.interpreter import describe_interpreter
 from rendezvous_raft.lab.post_notification import (
@@ -35,6 +34,7 @@ from rendezvous_raft.lab.post_notification import (
 from rendezvous_raft.lab.run_files import load_traces, save_run
 from rendezvous_raft.lab.traces import PostTrace, RunReport, RunSummary, summarize
 from rendezvous_raft.lab.trial import Mode
+from rendezvous_raft.operations.admin.figures import Distribution
 
 _T = TypeVar("_T")
 

@@ -21,7 +21,6 @@ from typing import Any, Protocol
 
 import grpc
 
-from rendezvous_raft.admin.load import LoadProcess, Tally, drive, load_process
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import DevCluster
 from rendezvous_raft.devcluster.topology import RegionLatencies
@@ -38,6 +37,7 @@ from rendezvous_raft.lab.local_cluster import (
     until,
 )
 from rendezvous_raft.lab.report import Panel, Report, ratio
+from rendezvous_raft.operations.admin.load import LoadProcess, Tally, drive, load_process
 from rendezvous_raft.types import Consistency
 
 OURS, ETCD = "rendezvous", "etcd"

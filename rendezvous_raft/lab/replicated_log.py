@@ -18,13 +18,13 @@ from typing import Any, cast
 
 import aiohttp
 
-from rendezvous_raft.admin.figures import percentile
+from rendezvous_raft.cluster.interceptor.application import reserve_port
+from rendezvous_raft.cluster.interceptor.dev import HOST, DevReplica, DevReplicas
 from rendezvous_raft.devcluster.node_process import fetch_page, fetch_status
-from rendezvous_raft.interceptor.application import reserve_port
-from rendezvous_raft.interceptor.dev import HOST, DevReplica, DevReplicas
 from rendezvous_raft.lab import log_app
 from rendezvous_raft.lab.local_cluster import PATIENCE_S, until
 from rendezvous_raft.lab.report import Panel, Report, Row, ratio
+from rendezvous_raft.operations.admin.figures import percentile
 
 LOG_APP = (sys.executable, log_app.__file__)
 MIXES = {"POST": 1.0, "GET": 0.0, "mixed": 0.5}

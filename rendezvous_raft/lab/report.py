@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from rendezvous_raft.admin.figures import cell, for_json
 from rendezvous_raft.lab.plots import plot
+from rendezvous_raft.operations.admin.figures import cell, for_json
 
 Row = Mapping[str, Any]
 HEADINGS = {

@@ -17,10 +17,10 @@ import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
-from rendezvous_raft.admin.figures import percentile
 from rendezvous_raft.lab.post_notification import BenchmarkSettings
 from rendezvous_raft.lab.traces import PostTrace, RunReport
 from rendezvous_raft.lab.trial import Mode
+from rendezvous_raft.operations.admin.figures import percentile
 
 DATASTORE_ALIASES = {"cache": "redis", "dynamo": "dynamodb"}
 CHANNEL_ALIASES = {"dynamo": "dynamodb-stream"}

@@ -19,8 +19,7 @@ from pathlib import Path
 
 import uvloop
 
-from rendezvous_raft.admin.figures import cell
-from rendezvous_raft.admin.load import LoadProcess, Tally, drive, load_process
+from rendezvous_raft.base.observability.logs import configure_logs
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.topology import RegionLatencies
@@ -28,7 +27,8 @@ from rendezvous_raft.lab.capacity import Announce
 from rendezvous_raft.lab.local_cluster import PATIENCE_S, SERVICE, agreed_leader, metrics_of, total
 from rendezvous_raft.lab.report import Panel, Report, Row, heading
 from rendezvous_raft.monitor import close_visible_branches
-from rendezvous_raft.observability.logs import configure_logs
+from rendezvous_raft.operations.admin.figures import cell
+from rendezvous_raft.operations.admin.load import LoadProcess, Tally, drive, load_process
 
 REGIONS = ("eu", "us", "ap")
 RTT_MS = "eu-us=90,eu-ap=160,us-ap=200"

@@ -15,6 +15,7 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, cast
 
+from rendezvous_raft.base.settings.datastores import DATASTORES
 from rendezvous_raft.context import RendezvousContext, use_context, use_session
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument.request.incoming import new_request
@@ -22,7 +23,6 @@ from rendezvous_raft.lab.stores.geo import GeoStore, GeoStoreError
 from rendezvous_raft.lab.stores.redis import RedisStore, post_key
 from rendezvous_raft.lab.workload import Coordination, ReaderWait, Reading, Request, first_answer
 from rendezvous_raft.monitor.ports import ProbeError
-from rendezvous_raft.settings.datastores import DATASTORES
 
 if TYPE_CHECKING:  # they load the drivers for SQL
     from rendezvous_raft.lab.stores.sql import SqlStore

@@ -14,10 +14,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
-from rendezvous_raft.admin.load import Tally, load_process
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.core import queries, snapshot
-from rendezvous_raft.core.commands import (
+from rendezvous_raft.cluster.core import queries, snapshot
+from rendezvous_raft.cluster.core.commands import (
     BeginPast,
     Close,
     CloseBranches,
@@ -25,11 +24,12 @@ from rendezvous_raft.core.commands import (
     RegisterBranches,
     Scope,
 )
-from rendezvous_raft.core.machine import StateMachine
+from rendezvous_raft.cluster.core.machine import StateMachine
 from rendezvous_raft.devcluster.cluster import DevCluster
 from rendezvous_raft.lab.capacity import FILL_OUTSTANDING, SETUP, Announce, Caller
 from rendezvous_raft.lab.local_cluster import PATIENCE_S, REGIONS, SERVICE, local_cluster
 from rendezvous_raft.lab.report import Panel, Report, Row, ratio
+from rendezvous_raft.operations.admin.load import Tally, load_process
 from rendezvous_raft.types import BranchId, BranchKind, CommandId, Region, RequestId, Service
 
 SMALL_REQUESTS = 1_000

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from rendezvous_raft.admin.figures import Distribution
+from rendezvous_raft.operations.admin.figures import Distribution
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

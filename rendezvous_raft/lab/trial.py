@@ -60,14 +60,14 @@ from rendezvous_raft.monitor.sdk import SdkMetadataService
 from rendezvous_raft.types import Region, Service
 
 _STORES = {
-    "redis": "redis:RedisStore",
-    "postgres": "sql:PostgresStore",
-    "mysql": "sql:MysqlStore",
-    "mongodb": "mongodb:MongoDbStore",
-    "s3": "s3:S3Store",
-    "dynamodb": "dynamodb:DynamoDbStore",
+    "redis": "rendezvous_raft.lab.stores.redis:RedisStore",
+    "postgres": "rendezvous_raft.lab.stores.sql:PostgresStore",
+    "mysql": "rendezvous_raft.lab.stores.sql:MysqlStore",
+    "mongodb": "rendezvous_raft.lab.stores.mongodb:MongoDbStore",
+    "s3": "rendezvous_raft.lab.stores.s3:S3Store",
+    "dynamodb": "rendezvous_raft.lab.stores.dynamodb:DynamoDbStore",
 }
-"""The `ReplicatedStore` of each datastore, below `stores/`. Only the chosen one is imported."""
+"""The `ReplicatedStore` of each datastore. Only the chosen one is imported."""
 LINKED_DATASTORES = tuple(_STORES)
 """Datastores of two servers. `dynamodb` is an emulator."""
 DATASTORES = ("embedded", *LINKED_DATASTORES)
@@ -376,7 +376,7 @@ def make_store(settings: TrialSettings, directory: Path) -> GeoStore:
     jitter_s = (settings.lag_p99_ms - settings.lag_median_ms) / 1_000
     if settings.datastore not in LINKED_DATASTORES:
         raise ValueError(f"there is no datastore {settings.datastore!r}")
-    kind = resolve_name(f"rendezvous_raft.lab.stores.{_STORES[settings.datastore]}")
+    kind = resolve_name(_STORES[settings.datastore])
     if issubclass(kind, ReusableStore):
         kind = partial(kind, can_fail=settings.restart)
     store: GeoStore = kind(directory, one_way_s=one_way_s, jitter_s=jitter_s, regions=regions)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from rendezvous_raft.settings.inputs import expand_path
+from rendezvous_raft.base.settings.inputs import expand_path
 from rendezvous_raft.tls.expiry import CertificateExpiry, ExpiryLog
 
 if TYPE_CHECKING:

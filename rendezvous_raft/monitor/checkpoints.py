@@ -23,6 +23,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import structlog
 
+from rendezvous_raft.base.proofs.sql_primary import Change
+from rendezvous_raft.base.settings.servers import Server
+from rendezvous_raft.base.settings.urls import hide_passwords
 from rendezvous_raft.errors import DeadlineExceeded, Overloaded, Unavailable
 from rendezvous_raft.monitor.pacing import Wakeup, raise_if_cancelled
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
@@ -30,19 +33,16 @@ from rendezvous_raft.monitor.positions import Positions, Undecided
 from rendezvous_raft.monitor.primaries import connected, monitor_connection
 from rendezvous_raft.monitor.probes.sql import SqlProbe
 from rendezvous_raft.monitor.probes.sql_positions import MysqlPositions, PostgresPositions
-from rendezvous_raft.proofs.sql_primary import Change
 from rendezvous_raft.protocol.markers import CHECKPOINT_PREFIX
-from rendezvous_raft.settings.servers import Server
-from rendezvous_raft.settings.urls import hide_passwords
 from rendezvous_raft.types import BranchId
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from rendezvous_raft.base.proofs.lost_writes import Report
     from rendezvous_raft.monitor.ports import Probe
     from rendezvous_raft.monitor.probes.redis import RedisProbe
     from rendezvous_raft.monitor.settings import ProbeSettings
-    from rendezvous_raft.proofs.lost_writes import Report
 
 CALLERS_MAX = 500
 """Callers that wait for one datastore. Each has a connection, and the probes need some too."""

@@ -14,8 +14,8 @@ from pkgutil import resolve_name
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
-from rendezvous_raft.settings.servers import Server
-from rendezvous_raft.settings.urls import split_url
+from rendezvous_raft.base.settings.servers import Server
+from rendezvous_raft.base.settings.urls import split_url
 
 _OF_FRAMEWORKS = (
     "conn_max_age|conn_health_checks|atomic_requests"  # Django

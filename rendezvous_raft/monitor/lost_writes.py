@@ -16,10 +16,15 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
+from rendezvous_raft.base.proofs.lost_writes import (
+    LOST,
+    RELEASED_AT_ONCE_MAX,
+    Report,
+    reporting_once,
+)
+from rendezvous_raft.base.settings.urls import hide_passwords
 from rendezvous_raft.monitor.pacing import raise_if_cancelled
 from rendezvous_raft.monitor.ports import PendingBranch
-from rendezvous_raft.proofs.lost_writes import LOST, RELEASED_AT_ONCE_MAX, Report, reporting_once
-from rendezvous_raft.settings.urls import hide_passwords
 
 ROUND_S = 5.0
 """The pause between two rounds, and the age at which a pending branch may be lost."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache
 
+from rendezvous_raft.base.observability.metrics import MetricsRegistry, duration_buckets
 from rendezvous_raft.monitor.monitor import MonitorStatistics
 from rendezvous_raft.monitor.ports import EndpointReport, MonitorObserver, Selection
-from rendezvous_raft.observability.metrics import MetricsRegistry, duration_buckets
 
 _BATCH = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 _LAG = duration_buckets(3_600)

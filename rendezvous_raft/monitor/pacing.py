@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from rendezvous_raft.system import timers
+from rendezvous_raft.base.system import timers
 
 REFILL_S = 0.005
 """Shortest wait for an exhausted rate limit. It lets several tokens gather, so that the monitor

@@ -33,6 +33,12 @@ from pydantic import (
     model_validator,
 )
 
+from rendezvous_raft.base.settings.addresses import Address
+from rendezvous_raft.base.settings.datastores import DATASTORES, installed_datastores
+from rendezvous_raft.base.settings.inputs import parse_keyword, with_known_keys
+from rendezvous_raft.base.settings.loader import Settings, SettingsTable
+from rendezvous_raft.base.settings.node import DEFAULT_GRPC_ADDRESS
+from rendezvous_raft.base.settings.urls import hide_secrets, normalize_url
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.monitor.monitor import PROBES_PER_SECOND
 from rendezvous_raft.monitor.ports import Probe, Selection
@@ -40,12 +46,6 @@ from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.monitor.probes.union import unite
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, SUBSCRIPTION_TAGS_MAX
 from rendezvous_raft.protocol.markers import COMPAT_TABLE, MARKER_PREFIX, S3_MARKER_PREFIX, Layout
-from rendezvous_raft.settings.addresses import Address
-from rendezvous_raft.settings.datastores import DATASTORES, installed_datastores
-from rendezvous_raft.settings.inputs import parse_keyword, with_known_keys
-from rendezvous_raft.settings.loader import Settings, SettingsTable
-from rendezvous_raft.settings.node import DEFAULT_GRPC_ADDRESS
-from rendezvous_raft.settings.urls import hide_secrets, normalize_url
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.types import Region, Service, Tag
 
@@ -398,5 +398,5 @@ class MonitorConfig(Settings):
 def load_monitor_config(
     file: Path | None = None, overrides: Mapping[str, object] | None = None
 ) -> MonitorConfig:
-    """Loads the settings of a monitor. See `rendezvous_raft.settings.node.Settings.load`."""
+    """Loads the settings of a monitor. See `rendezvous_raft.base.settings.node.Settings.load`."""
     return MonitorConfig.load(file, overrides)

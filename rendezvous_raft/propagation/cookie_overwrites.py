@@ -26,7 +26,7 @@ import re
 from collections.abc import Iterator
 from itertools import combinations, count
 
-from rendezvous_raft.system import process
+from rendezvous_raft.base.system import process
 
 SEEN = "rendezvous-seen"
 LETTERS = "abcdefghijklmnop"

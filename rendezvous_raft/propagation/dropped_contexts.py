@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from functools import cache
 
+from rendezvous_raft.base.system import Counter, Logger, optional_counter
 from rendezvous_raft.context import DropHook
 from rendezvous_raft.protocol.off_switch import is_disabled
-from rendezvous_raft.system import Counter, Logger, optional_counter
 
 _log = Logger(__name__)
 

@@ -25,6 +25,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 import grpc
 import grpc.aio
 
+from rendezvous_raft.base.system import process
 from rendezvous_raft.context import (
     CONTEXT_HEADER,
     CONTEXT_HEADER_JMS,
@@ -52,7 +53,6 @@ from rendezvous_raft.propagation.dropped_contexts import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
 from rendezvous_raft.propagation.signatures import signed
 from rendezvous_raft.protocol.off_switch import is_disabled
-from rendezvous_raft.system import process
 
 ResultT = TypeVar("ResultT")
 Metadata = tuple[tuple[str, str | bytes], ...]

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from email.utils import mktime_tz, parsedate_tz
 from enum import Enum, auto
 
-from rendezvous_raft.system.clock import time
+from rendezvous_raft.base.system.clock import time
 
 _STORED_METHODS = frozenset({"GET", "HEAD"})
 _OVERRIDING = ("-cache-control", "edge-control", "surrogate-control", "x-accel-expires")

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import Enum, auto
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import late
 from rendezvous_raft.propagation.calls import IncomingCall
-from rendezvous_raft.system import clock
 
 QUIET_S = 0.1
 """After a pause of this length, a read in any response that has begun takes a checkpoint. The

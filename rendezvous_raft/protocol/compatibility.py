@@ -8,14 +8,12 @@ that names none is always served, because it may be a client in another language
 from __future__ import annotations
 
 import re
-from functools import lru_cache
 
 RELEASE = "0.12.0"
 PREVIOUS_RELEASE = "0.11.0"
 USER_AGENT = f"rendezvous-raft/{RELEASE}"
 
 
-@lru_cache(maxsize=64)  # a node asks for each call
 def why_caller_is_too_old(user_agent: str) -> str | None:
     """Returns the refusal for a caller that names a release before the previous one, or None."""
     named = re.match(r"rendezvous-raft/(\d{1,9}\.\d{1,9}\.\d{1,9})", user_agent)

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from urllib.parse import parse_qs
 
+from rendezvous_raft.base.settings.inputs import parse_seconds, suggestion
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.settings.inputs import parse_seconds, suggestion
 
 TIMEOUT_S = 5.0
 """If the query has none."""

@@ -30,6 +30,6 @@ def ignore_variable() -> None:
 
 
 def _is_true() -> bool:
-    from rendezvous_raft.settings import inputs  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.base.settings import inputs  # noqa: PLC0415 - loads slowly
 
     return inputs.is_switched_on(VARIABLE, os.environ)

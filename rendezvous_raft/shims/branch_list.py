@@ -19,11 +19,11 @@ import time
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.errors import NotFound, RendezvousError, RequestExpired
 from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TTL_S, ListedBranch
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 ATTEMPTS_MAX = 10

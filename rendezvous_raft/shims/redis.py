@@ -30,9 +30,10 @@ import redis.client
 import redis.cluster
 from redis.exceptions import ExecAbortError, NoPermissionError
 
+from rendezvous_raft.base.proofs.names import writer_of
+from rendezvous_raft.base.proofs.redis_release import name_in_redis
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.proofs.names import writer_of
-from rendezvous_raft.proofs.redis_release import name_in_redis
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import (
     MARKER_PREFIX,
@@ -46,7 +47,6 @@ from rendezvous_raft.protocol.markers import (
 from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.shims.branch_list import advise
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker, confirm, confirm_async
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 STREAM_ENTRIES_MAX = 10_000

@@ -24,11 +24,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from functools import partial
 from typing import Any
 
-from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.context import entered_session
-from rendezvous_raft.protocol.markers import COMPAT_OVERWRITE_WARNING, MARKER_TABLE, Layout
-from rendezvous_raft.protocol.off_switch import is_disabled
-from rendezvous_raft.shims.sql_drivers import (
+from rendezvous_raft.base.sql_drivers import (
     MISSING_TABLE,
     MISSING_TABLES,
     ROLLED_BACK_BY_MYSQL,
@@ -38,6 +34,10 @@ from rendezvous_raft.shims.sql_drivers import (
     packages_of,
     unwrapped,
 )
+from rendezvous_raft.client import AsyncClient, Client
+from rendezvous_raft.context import entered_session
+from rendezvous_raft.protocol.markers import COMPAT_OVERWRITE_WARNING, MARKER_TABLE, Layout
+from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker
 
 _INSERT = f"INSERT INTO {MARKER_TABLE} (branch_id) VALUES "  # noqa: S608 - a constant

@@ -17,10 +17,10 @@ from typing import Any
 
 from django.db import transaction
 
+from rendezvous_raft.base.system import Logger
 from rendezvous_raft.context import entered_session
 from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.shims.tracking import WriteTracker
-from rendezvous_raft.system import Logger
 
 NO_COMMIT = (
     "This version of Django has no `_commit`, so tagged() cannot tell an outer rollback from a"

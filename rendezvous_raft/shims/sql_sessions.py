@@ -13,9 +13,9 @@ from typing import Any
 from sqlalchemy import Connection, event, inspect, table
 from sqlalchemy.orm import Session
 
+from rendezvous_raft.base.sql_drivers import SQLALCHEMY_DIALECTS
+from rendezvous_raft.base.system import Logger
 from rendezvous_raft.protocol.markers import MARKER_TABLE
-from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
-from rendezvous_raft.system import Logger
 
 NO_CONNECTIONS = (
     "This version of SQLAlchemy hides the connections of a session, so tagged() may put its marker"

@@ -21,7 +21,7 @@ def __getattr__(name: str) -> object:
     try:
         module = importlib.import_module("rendezvous_raft.testing.server")
     except ModuleNotFoundError as error:
-        from rendezvous_raft.system.installation import install_command  # noqa: PLC0415
+        from rendezvous_raft.base.system.installation import install_command  # noqa: PLC0415
 
         raise ImportError(
             f"{name} needs the package {error.name}, which is not installed; run"

@@ -19,6 +19,7 @@ from typing import Any, ParamSpec, TypeVar, cast
 import grpc
 from google.protobuf.message import Message
 
+from rendezvous_raft.base.settings.node import NodeConfig
 from rendezvous_raft.client import AsyncClient, Client, RetryPolicy, Seconds
 from rendezvous_raft.client.mistakes import use_clock
 from rendezvous_raft.client.transport import (
@@ -32,10 +33,9 @@ from rendezvous_raft.client.transport import (
     SyncTransport,
     error_from_call,
 )
+from rendezvous_raft.cluster.server.api.failures import message_of, status_of
+from rendezvous_raft.cluster.server.process.grpc_server import server_options
 from rendezvous_raft.errors import Unavailable
-from rendezvous_raft.server.api.failures import message_of, status_of
-from rendezvous_raft.server.process.grpc_server import server_options
-from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.testing.in_process import AnswerStream, CallFailed, InProcessNode
 
 T = TypeVar("T")

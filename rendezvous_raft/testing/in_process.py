@@ -23,21 +23,21 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from rendezvous_raft import errors
-from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.ports import SilentObserver
-from rendezvous_raft.node.system import RandomIds
-from rendezvous_raft.observability.logs import get_logger
-from rendezvous_raft.observability.metrics import MetricsRegistry, ServerMetrics
+from rendezvous_raft.base.observability.logs import get_logger
+from rendezvous_raft.base.observability.metrics import MetricsRegistry, ServerMetrics
+from rendezvous_raft.cluster.node.node import Node
+from rendezvous_raft.cluster.node.ports import SilentObserver
+from rendezvous_raft.cluster.node.system import RandomIds
+from rendezvous_raft.cluster.replication.local import LocalReplicator
+from rendezvous_raft.cluster.replication.store import STORE
+from rendezvous_raft.cluster.server.api import admin_service, metadata_service
+from rendezvous_raft.cluster.server.api.drain import DrainSignal
+from rendezvous_raft.cluster.server.api.failures import FailureReporter
+from rendezvous_raft.cluster.server.api.health import HealthChecks
+from rendezvous_raft.cluster.server.api.rpcs import Call, RpcHandlers
+from rendezvous_raft.cluster.server.api.series import calls_of, item_of
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MemberConfig
-from rendezvous_raft.replication.local import LocalReplicator
-from rendezvous_raft.replication.store import STORE
-from rendezvous_raft.server.api import admin_service, metadata_service
-from rendezvous_raft.server.api.drain import DrainSignal
-from rendezvous_raft.server.api.failures import FailureReporter
-from rendezvous_raft.server.api.health import HealthChecks
-from rendezvous_raft.server.api.rpcs import Call, RpcHandlers
-from rendezvous_raft.server.api.series import calls_of, item_of
 from rendezvous_raft.testing.clock import ServerClock, SkippingLoop
 from rendezvous_raft.types import NodeName, Region
 

@@ -17,11 +17,11 @@ from weakref import WeakSet
 from google.protobuf.message import Message
 
 from rendezvous_raft.client import AsyncClient, Client, Seconds, background
+from rendezvous_raft.cluster.core.commands import Close
+from rendezvous_raft.cluster.core.model import Branch
+from rendezvous_raft.cluster.node.calls import BranchClosing
 from rendezvous_raft.context.request_writes import onlookers
-from rendezvous_raft.core.commands import Close
-from rendezvous_raft.core.model import Branch
 from rendezvous_raft.errors import InternalError, RendezvousError
-from rendezvous_raft.node.calls import BranchClosing
 from rendezvous_raft.testing.clock import ServerClock
 from rendezvous_raft.testing.connections import (
     ClientT,

@@ -34,7 +34,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from rendezvous_raft.system import syncing
+from rendezvous_raft.base.system import syncing
 from rendezvous_raft.tls.certificates import (
     CertificateError,
     authority_cluster,

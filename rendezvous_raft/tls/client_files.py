@@ -11,9 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from rendezvous_raft.base.settings.inputs import Fingerprint, expand_path, fingerprint
+from rendezvous_raft.base.system import Logger, process
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.settings.inputs import Fingerprint, expand_path, fingerprint
-from rendezvous_raft.system import Logger, process
 
 if TYPE_CHECKING:
     import grpc

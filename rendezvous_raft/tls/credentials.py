@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn, Protocol
 
-from rendezvous_raft.settings.inputs import Fingerprint, fingerprint
+from rendezvous_raft.base.settings.inputs import Fingerprint, fingerprint
 from rendezvous_raft.tls.certificates import (
     CERTIFICATE_BYTES_MAX,
     Certificate,

@@ -22,7 +22,7 @@ from typing import Protocol
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
-from rendezvous_raft.settings.inputs import Fingerprint, fingerprint
+from rendezvous_raft.base.settings.inputs import Fingerprint, fingerprint
 from rendezvous_raft.tls.certificates import UNREADABLE, Certificate, CertificateError
 from rendezvous_raft.tls.identity import ClientIdentity
 

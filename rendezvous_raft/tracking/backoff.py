@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 
-from rendezvous_raft.system import clock
+from rendezvous_raft.base.system import clock
 
 FIRST_PAUSE_S = 0.05
 """The pause after a quick failure. It doubles with each further one, to spare a failing server."""

@@ -20,11 +20,11 @@ import mmap
 import zlib
 from typing import Any
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client.evidence import Reason, reason_of
 from rendezvous_raft.context import FIRST_REVISION, Session, use_session
 from rendezvous_raft.errors import LimitExceeded, RendezvousError
 from rendezvous_raft.protocol.shard_map import shard_of
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import backoff
 from rendezvous_raft.tracking.call_deadlines import within_deadline
 from rendezvous_raft.tracking.sync_async import resolved

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from rendezvous_raft.proofs.names import checksum
+from rendezvous_raft.base.proofs.names import checksum
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.read_source import AbsenceReason
 

@@ -16,10 +16,10 @@ from __future__ import annotations
 from enum import Enum, Flag, auto
 from typing import Self
 
+from rendezvous_raft.base.system.tracing import Cause
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
 from rendezvous_raft.protocol.markers import MARKER_TABLE
-from rendezvous_raft.system.tracing import Cause
 from rendezvous_raft.tracking.read_source import StaleSnapshot
 
 

@@ -26,7 +26,7 @@ from concurrent import futures
 from contextlib import suppress as ignore
 from typing import Any, TypeVar
 
-from rendezvous_raft.system import clock, process
+from rendezvous_raft.base.system import clock, process
 from rendezvous_raft.tracking.call_deadlines import leave_behind
 from rendezvous_raft.tracking.sync_async import run_now
 

@@ -14,6 +14,7 @@ from grimp import ImportGraph
 from importlinter import Contract, ContractCheck, output
 
 _PACKAGE = "rendezvous_raft"
+_GROUPS = ("base", "cluster", "operations")
 _PAGE = Path(__file__).parents[2] / "ARCHITECTURE.md"
 _NAME = re.compile(r"`([\w.]+)`")
 # "`core`", or "`core` only in `store.py` and `codec.py`"
@@ -40,8 +41,10 @@ def violations(graph: ImportGraph, page: str) -> list[str]:
     rows = _read_rows(page)
     found = []
     for module in sorted(graph.find_descendants(_PACKAGE)):
-        package = module.split(".")[1]
-        if package not in rows:
+        name = _short_name(module)
+        if name in _GROUPS:
+            name = "types"  # the `__init__.py` of a group may import as little
+        if (package := name.split(".")[0]) not in rows:
             found.append(f"{module} has no row in the table")
             continue
         found += [
@@ -50,6 +53,11 @@ def violations(graph: ImportGraph, page: str) -> list[str]:
             if not _allows(rows[package], module=module, imported=imported)
         ]
     return found
+
+
+def _short_name(module: str) -> str:
+    """Returns the name of a module as the table writes it, without the folder of its group."""
+    return re.sub(rf"^{_PACKAGE}\.(?:(?:{'|'.join(_GROUPS)})\.)?", "", module)
 
 
 def _read_rows(page: str) -> dict[str, str]:
@@ -72,8 +80,8 @@ def _allows(row: str, *, module: str, imported: str) -> bool:
         imported = f"{_PACKAGE}.client"
     if not imported.startswith(f"{_PACKAGE}.") and "libraries" in row:
         return True
-    name = imported.removeprefix(f"{_PACKAGE}.")
-    file = f"`{module.split('.', 2)[-1]}.py`"
+    name = _short_name(imported)
+    file = f"`{_short_name(module).split('.', 1)[-1]}.py`"
     return any(
         f"{name}.".startswith(f"{allowed}.") and (not only_in or file in only_in)
         for allowed, only_in in _PERMISSION.findall(row)

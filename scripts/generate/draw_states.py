@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Draws the state diagram `rendezvous_raft/core/states.svg` from the tables in `core/model.py`.
+"""Draws the state diagram `cluster/core/states.svg` from the tables in `core/model.py`.
 
 `--check` writes nothing and fails if the diagram is out of date.
 
@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import NamedTuple, TypeAlias
 from xml.sax.saxutils import escape
 
-from rendezvous_raft.core.model import BRANCH_REGION_TRANSITIONS, REQUEST_TRANSITIONS
+from rendezvous_raft.cluster.core.model import BRANCH_REGION_TRANSITIONS, REQUEST_TRANSITIONS
 
-TARGET = Path(__file__).resolve().parents[2] / "rendezvous_raft" / "core" / "states.svg"
+TARGET = Path(__file__).resolve().parents[2] / "rendezvous_raft" / "cluster" / "core" / "states.svg"
 Table: TypeAlias = tuple[tuple[str, str, str], ...]
 
 BOX_WIDTH, BOX_HEIGHT = 120, 40

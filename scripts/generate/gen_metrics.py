@@ -11,14 +11,14 @@ from pathlib import Path
 from prometheus_client import REGISTRY, CollectorRegistry, Counter
 
 import rendezvous_raft
-from rendezvous_raft.admin.scaling.ceilings import Ceilings
-from rendezvous_raft.admin.scaling.metrics import ScalerMetrics
+from rendezvous_raft.base.observability.metrics import MetricsRegistry, ReplicaMetrics
+from rendezvous_raft.base.system import read_metrics
+from rendezvous_raft.cluster.server.build import Metrics
+from rendezvous_raft.cluster.server.gateway.process import Gateway
+from rendezvous_raft.cluster.server.gateway.settings import GatewayConfig
 from rendezvous_raft.monitor.metrics import MonitorMetrics
-from rendezvous_raft.observability.metrics import MetricsRegistry, ReplicaMetrics
-from rendezvous_raft.server.build import Metrics
-from rendezvous_raft.server.gateway.process import Gateway
-from rendezvous_raft.server.gateway.settings import GatewayConfig
-from rendezvous_raft.system import read_metrics
+from rendezvous_raft.operations.admin.scaling.ceilings import Ceilings
+from rendezvous_raft.operations.admin.scaling.metrics import ScalerMetrics
 
 COUNTERS = ("optional_counter", "EventCounts")
 """The calls with which the SDK creates a counter."""

@@ -21,10 +21,10 @@ from gen_protos import ROOT, install_tools
 from google.protobuf import descriptor_pb2 as pb
 from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
 
+from rendezvous_raft.cluster.server.api.json_api import METHODS, OPENAPI_FILE
+from rendezvous_raft.cluster.server.api.metadata_service import DESCRIPTOR
+from rendezvous_raft.cluster.server.api.rpcs import IDEMPOTENCY_KEY
 from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
-from rendezvous_raft.server.api.json_api import METHODS, OPENAPI_FILE
-from rendezvous_raft.server.api.metadata_service import DESCRIPTOR
-from rendezvous_raft.server.api.rpcs import IDEMPOTENCY_KEY
 
 Schema = dict[str, Any]
 INTRODUCTION = (

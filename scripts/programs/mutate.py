@@ -37,8 +37,14 @@ import pytest
 from coverage import CoverageData
 
 ROOT = Path(__file__).resolve().parents[2]
-CODE = ("core", "node", "tracking", "replication/raft/rules", "replication/raft/state_checks.py")
-TESTS = ("core", "node", "replication", "tracking", "suites/shards", "suites/visibility")
+CODE = (
+    *("cluster/core", "cluster/node", "tracking"),
+    *("cluster/replication/raft/rules", "cluster/replication/raft/state_checks.py"),
+)
+TESTS = (
+    *("cluster/core", "cluster/node", "cluster/replication", "tracking"),
+    *("suites/shards", "suites/visibility"),
+)
 WITHOUT_CLOCK = re.compile(
     r"tests/(core/|node/test_node_|replication/test_(rules_|state_checks)|suites/shards/"
     r"|suites/visibility/test_visibility_"
@@ -181,7 +187,8 @@ class Suite:
         by_line = self.coverage.contexts_by_lineno(str(self.tree / mutant.path))
         if not mutant.statements:
             contexts = list(itertools.chain(*by_line.values()))
-            near = f"tests/{Path(mutant.path).parts[1]}/"  # other files use the constant too
+            # Other files of its package use the constant too.
+            near = re.sub(r"^\w+/((?:cluster/)?\w+/).*", r"tests/\1", mutant.path)
             contexts += (f"{name}|" for name in self.seconds if name.startswith(near))
         else:
             # Python reports not every line of a long statement. Version 3.11 also misses some

@@ -34,7 +34,8 @@ from rich.table import Table
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [
-    str(ROOT / name) for name in ("", "tests", "tests/suites/service", "tests/core/property")
+    str(ROOT / name)
+    for name in ("", "tests", "tests/suites/service", "tests/cluster/core/property")
 ]
 TALLY: Any = importlib.import_module("checks").TALLY
 line_machine: Any = importlib.import_module("support.line_machine")

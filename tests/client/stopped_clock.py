@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client._calls import Call
-from rendezvous_raft.system import clock
 
 GRACE_S = 60.0
 """gRPC measures a deadline with the real clock, so an attempt gets this much more real time."""

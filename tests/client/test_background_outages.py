@@ -208,7 +208,7 @@ import os, select, sys
 from rendezvous_raft import Client
 from rendezvous_raft.client import RetryPolicy, background, batches
 from rendezvous_raft.shims.tracking import WriteTracker
-from rendezvous_raft.system import clock, process
+from rendezvous_raft.base.system import clock, process
 background.EXIT_SILENCE_S = background.FINISH_S_MAX = batches.CALL_S = 120
 process.EXIT_S_MAX = 7_200
 background.LAST_PROBE_S = 0  # A distant cluster needs longer than any probe.

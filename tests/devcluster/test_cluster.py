@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from rendezvous_raft.base.settings.node import NodeConfig
 from rendezvous_raft.devcluster import cluster as cluster_module
 from rendezvous_raft.devcluster.cluster import (
     ClusterSettings,
@@ -21,7 +22,6 @@ from rendezvous_raft.devcluster.cluster import (
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.devcluster.node_process import NodeFailed
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies, plan_nodes
-from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.certificates import member_named, read_certificates
 
 PRETEND_NODE = Path(__file__).with_name("pretend_node.py")

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rendezvous_raft.base.settings.node import NodeConfig
 from rendezvous_raft.devcluster.topology import (
     RegionLatencies,
     free_ports,
@@ -16,7 +17,6 @@ from rendezvous_raft.devcluster.topology import (
     plan_nodes,
     plan_store,
 )
-from rendezvous_raft.settings.node import NodeConfig
 
 
 def test_ports_and_regions_are_dealt_out_in_turn() -> None:

@@ -9,9 +9,9 @@ import pytest
 import redis
 from support.waiting import until_sync
 
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.lab.stores.redis import RedisServer
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import parse_server
 
 HOST = "127.0.0.1"
 

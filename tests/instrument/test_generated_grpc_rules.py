@@ -12,8 +12,8 @@ import grpc
 import pytest
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import parse_server
 
 pytestmark = pytest.mark.slow
 

@@ -26,12 +26,12 @@ from moto.sqs.exceptions import InvalidParameterValue
 from moto.sqs.models import SQSBackend
 
 from rendezvous_raft import InvalidArgument, RendezvousContext, current_context, use_context
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.context import CONTEXT_HEADER
 from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.propagate import CLIENTS, ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import parse_server
 from rendezvous_raft.propagation import calls, dropped_contexts, find_context
 
 pytestmark = pytest.mark.slow

@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from rendezvous_raft.admin.standalone import read_rules
 from rendezvous_raft.instrument import tasks
 from rendezvous_raft.instrument.warnings import unsupported_queues
+from rendezvous_raft.operations.admin.standalone import read_rules
 
 RULES = "standalone = true\n[[receive]]\nstart_requests = true\n"
 

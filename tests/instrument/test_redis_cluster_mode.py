@@ -14,12 +14,12 @@ from support.redis_users import APPLICATION
 from support.waiting import until
 
 from rendezvous_raft import DeadlineExceeded
+from rendezvous_raft.base.proofs.redis_role import Role
 from rendezvous_raft.context import use_session
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
-from rendezvous_raft.proofs.redis_role import Role
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.tracking.reads import observations
 

@@ -19,14 +19,14 @@ import redis.asyncio
 from support.redis_users import user_options
 from support.waiting import until_sync
 
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.instrument import fresh, moved_reads, suppress
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule, primary_pool
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import parse_server
 from rendezvous_raft.tracking.sync_async import resolved
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("redis-fallback")]

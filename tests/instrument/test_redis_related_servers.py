@@ -15,14 +15,14 @@ from support.redis_users import user_options
 from support.waiting import until_sync
 
 from rendezvous_raft import DeadlineExceeded
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
-from rendezvous_raft.admin.trial import covers
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import fresh, suppress
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule, related_servers
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.lab.stores.redis import RedisServer
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import parse_server
+from rendezvous_raft.operations.admin.trial import covers
 from rendezvous_raft.tracking.sync_async import resolved
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("redis-related")]

@@ -10,10 +10,10 @@ import grpc
 import pytest
 
 from rendezvous_raft import InvalidArgument
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.transports.trusted_hosts import TrustedHosts
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import parse_server
 
 OWN = """
     orders Orders order_service shop-orders-1 3scale 4f3a9c localhost orders.localhost orders.local

@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.admin.figures import Distribution, percentile
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.lab.demo import warm_up_load
 from rendezvous_raft.lab.demo_report import DemoReport, DemoSettings, headline
@@ -15,6 +14,7 @@ from rendezvous_raft.lab.failover import acknowledged_posts
 from rendezvous_raft.lab.stores.geo import POSTS_MAX
 from rendezvous_raft.lab.traces import PostTrace, RunReport, cumulative, find_problems, summarize
 from rendezvous_raft.lab.workload import Load
+from rendezvous_raft.operations.admin.figures import Distribution, percentile
 
 SERIES = st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=60)
 

@@ -6,12 +6,12 @@ import math
 
 import pytest
 
-from rendezvous_raft.admin import load
-from rendezvous_raft.admin.figures import cell
-from rendezvous_raft.admin.load import Tally, drive, load_process
 from rendezvous_raft.lab.capacity import EmptyServer
 from rendezvous_raft.lab.local_cluster import total
 from rendezvous_raft.lab.report import Report
+from rendezvous_raft.operations.admin import load
+from rendezvous_raft.operations.admin.figures import cell
+from rendezvous_raft.operations.admin.load import Tally, drive, load_process
 
 
 async def test_callers_keep_their_number_of_calls_in_progress() -> None:

@@ -7,12 +7,12 @@ from pkgutil import resolve_name
 
 import pytest
 
+from rendezvous_raft.base.settings.datastores import DATASTORES
 from rendezvous_raft.context import RendezvousContext
 from rendezvous_raft.errors import DeadlineExceeded
 from rendezvous_raft.lab.standalone import instrumented
 from rendezvous_raft.lab.stores.redis import RedisStore
 from rendezvous_raft.lab.trial import LINKED_DATASTORES, STANDALONE_DATASTORES
-from rendezvous_raft.settings.datastores import DATASTORES
 
 
 @pytest.mark.slow  # it imports the drivers

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rendezvous_raft.core import model
+from rendezvous_raft.cluster.core import model
 from rendezvous_raft.lab import state
 
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from rendezvous_raft.admin.diagnosis import announced_names
+from rendezvous_raft.operations.admin.diagnosis import announced_names
 
 ANSWERS = ({}, {"posts": ["eu"]}, {"posts": ["eu", "us"]})
 

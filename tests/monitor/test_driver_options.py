@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.monitor.driver_options import connect_arguments, postgres_url
+from rendezvous_raft.operations.admin.servers import parse_server
 
 
 def arguments(scheme, query, driver):

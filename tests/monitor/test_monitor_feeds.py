@@ -11,6 +11,7 @@ from monitor_bench import SELECTION, Bench, scenario
 from monitor_fakes import FakeProbe
 
 from chaos.benches.virtual_time import advance
+from rendezvous_raft.base.observability.metrics import MetricsRegistry
 from rendezvous_raft.client.arguments import CloseSpec
 from rendezvous_raft.errors import BranchNotFound, NoLeader
 from rendezvous_raft.monitor import feeds as feeds_module
@@ -19,7 +20,6 @@ from rendezvous_raft.monitor.feeds import LATE_S, LIVE_AFTER_S, REVIEW_S, SILENT
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import ProbeError, Selection
-from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.types import BranchId, Service, Tag
 
 Item = Sequence[BranchId] | Exception | None

@@ -10,11 +10,11 @@ import aiohttp
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
+from rendezvous_raft.base.observability.status_port import serving
+from rendezvous_raft.base.settings.addresses import Address
 from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.monitor.settings import MonitorConfig
 from rendezvous_raft.monitor.status_page import StatusPage, StatusSources
-from rendezvous_raft.observability.status_port import serving
-from rendezvous_raft.settings.addresses import Address
 
 SELECTION = Selection(service="shop", region="eu")
 WATCH = {"service": "shop", "region": "eu", "probe": {"kind": "redis", "endpoints": ["redis://a"]}}

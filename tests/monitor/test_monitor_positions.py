@@ -10,12 +10,12 @@ import pytest
 import redis.asyncio
 from support.waiting import until
 
+from rendezvous_raft.base.proofs.sql_replication import StandbyProof
 from rendezvous_raft.errors import DeadlineExceeded, Unavailable
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.monitor import checkpoints, positions
 from rendezvous_raft.monitor.checkpoints import Checkpoints, CheckpointWriter, positions_at
 from rendezvous_raft.monitor.settings import WatchConfig
-from rendezvous_raft.proofs.sql_replication import StandbyProof
 from rendezvous_raft.protocol.markers import CHECKPOINT_PREFIX
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]

@@ -22,6 +22,7 @@ from monitor_fakes import FakeProbe
 
 from chaos.benches.virtual_time import advance, run_virtual
 from rendezvous_raft import AsyncClient
+from rendezvous_raft.base.settings.loader import ConfigError
 from rendezvous_raft.client.arguments import CloseSpec
 from rendezvous_raft.client.descriptions import SubscriptionEvent
 from rendezvous_raft.client.results import CloseBranchesResult, CloseResult
@@ -45,7 +46,6 @@ from rendezvous_raft.monitor.settings import (
     load_monitor_config,
 )
 from rendezvous_raft.protocol.shard_map import ShardMap
-from rendezvous_raft.settings.loader import ConfigError
 from rendezvous_raft.types import BranchId, Region, Service, SubscriptionEventKind, Tag
 
 WATCH = {"service": "s", "region": "eu", "probe": {"kind": "embedded", "path": "x"}}

@@ -24,14 +24,14 @@ from support.cluster import start_server
 from support.waiting import until
 
 from rendezvous_raft import AsyncClient
-from rendezvous_raft.admin import creation
-from rendezvous_raft.cli.app import app
+from rendezvous_raft.base.settings.node import NodeConfig
+from rendezvous_raft.base.settings.toml import to_toml
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.monitor.runner import MonitorProcess
 from rendezvous_raft.monitor.settings import MonitorConfig
-from rendezvous_raft.settings.node import NodeConfig
-from rendezvous_raft.settings.toml import to_toml
+from rendezvous_raft.operations.admin import creation
+from rendezvous_raft.operations.cli.app import app
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 

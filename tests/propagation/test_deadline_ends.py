@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import RendezvousContext, current_session
 from rendezvous_raft.context.deadline import seconds_to_deadline, timeout_headers
 from rendezvous_raft.propagation import asgi, wsgi
-from rendezvous_raft.system import clock
 
 CONTEXT = RendezvousContext("r1").encode()
 

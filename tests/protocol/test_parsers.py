@@ -1,7 +1,7 @@
 """Each parser of text returns a value or raises its documented error, whatever the text is.
 
 The texts are valid examples with pieces removed, repeated and inserted. Raft frames, log entries
-and snapshots have such tests in tests/replication.
+and snapshots have such tests in tests/cluster/replication.
 """
 
 from __future__ import annotations
@@ -17,6 +17,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.base.settings import inputs, urls
+from rendezvous_raft.base.settings.addresses import Address
+from rendezvous_raft.cluster.replication.raft.links.messages import split_address
+from rendezvous_raft.cluster.server.api import convert, fields, json_api
+from rendezvous_raft.cluster.server.compat import bids
 from rendezvous_raft.context import RendezvousContext, Session, baggage
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.sql.language.statements import describe
@@ -25,11 +30,6 @@ from rendezvous_raft.propagation.messages import find_context
 from rendezvous_raft.propagation.shared_caches import sharing_of
 from rendezvous_raft.protocol import counters, horizon, markers, shard_map
 from rendezvous_raft.protocol.hooks import HookQuery
-from rendezvous_raft.replication.raft.links.messages import split_address
-from rendezvous_raft.server.api import convert, fields, json_api
-from rendezvous_raft.server.compat import bids
-from rendezvous_raft.settings import inputs, urls
-from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.shims.dynamodb_expressions import enclose
 
 ID = "posts-01J8ZQ4X5T6V7W8X9Y0Z1A2B3C"

@@ -287,10 +287,12 @@ def test_a_cold_start_loads_only_the_client() -> None:
     slow = {f"rendezvous_raft.{name}" for name in ("client.descriptions", "protocol.limits")}
     assert not slow & set(loaded)
     small = ("", ".clock", ".manual", ".once", ".process", ".tracing")
-    of_system = {f"rendezvous_raft.system{name}" for name in small}
-    parts = {name.split(".")[1] for name in set(own) - of_system if "." in name}
+    of_system = {f"rendezvous_raft.base.system{name}" for name in small}
+    parts = {
+        name.replace(".base.", ".").split(".")[1] for name in set(own) - of_system if "." in name
+    }
     assert parts <= {
-        "_proto", "client", "context", "errors", "propagation", "protocol", "serverless",
+        "_proto", "base", "client", "context", "errors", "propagation", "protocol", "serverless",
         "settings", "tracking", "types",
     }  # fmt: skip
 

@@ -15,9 +15,9 @@ from support.waiting import until
 
 from rendezvous_raft import Client
 from rendezvous_raft._proto.compat import main_pb2, words23_pb2
+from rendezvous_raft.base.settings.node import NodeConfig
+from rendezvous_raft.cluster.server.build import build_server
 from rendezvous_raft.protocol.markers import Layout
-from rendezvous_raft.server.build import build_server
-from rendezvous_raft.settings.node import NodeConfig
 
 LAYOUTS = (Layout.COMPAT_MAIN, Layout.COMPAT_WORDS23)
 REGION = "eu"

@@ -20,7 +20,6 @@ from guides import run_guide
 from original import LAYOUTS, close_as_original
 
 from rendezvous_raft import Client
-from rendezvous_raft.cli.app import app
 from rendezvous_raft.lab.stores.dynamodb import KEY, DynamoDbStore
 from rendezvous_raft.monitor import inspection
 from rendezvous_raft.monitor.ports import (
@@ -37,6 +36,7 @@ from rendezvous_raft.monitor.probes.aws import AwsCalls
 from rendezvous_raft.monitor.probes.dynamodb import create_index
 from rendezvous_raft.monitor.sdk import SdkMetadataService
 from rendezvous_raft.monitor.settings import DynamoDbProbeConfig
+from rendezvous_raft.operations.cli.app import app
 from rendezvous_raft.protocol.markers import Layout, decode_dynamodb_item, dynamodb_index
 from rendezvous_raft.shims.branch_list import MarkerOverflow
 from rendezvous_raft.shims.dynamodb import DynamoDbShim, locate

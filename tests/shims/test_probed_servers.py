@@ -25,13 +25,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from support.ordinary_stores import MongoDbStore, MysqlStore, PostgresStore, RedisStore
 from support.waiting import until
 
+from rendezvous_raft.base.settings.servers import Server
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.primaries import redis_client
 from rendezvous_raft.monitor.probes.mysql import MysqlServer
 from rendezvous_raft.monitor.probes.postgres import PostgresServer
 from rendezvous_raft.monitor.probes.sql import create_marker_table
 from rendezvous_raft.monitor.settings import WatchConfig
-from rendezvous_raft.settings.servers import Server
 
 pytestmark = [
     pytest.mark.slow,

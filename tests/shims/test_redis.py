@@ -22,12 +22,12 @@ from redis.retry import Retry
 from support.ordinary_stores import RedisStore
 
 from rendezvous_raft import Client
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.monitor.probes.redis import RedisProbe
 from rendezvous_raft.monitor.settings import RedisProbeConfig
 from rendezvous_raft.protocol.markers import MARKER_TTL_S, Layout, marker_key, stream_key
 from rendezvous_raft.shims.branch_list import UNKNOWN
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
-from rendezvous_raft.system import clock
 from rendezvous_raft.testing import TestServer
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.types import Service

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from rendezvous_raft.system.listening import close_server
+from rendezvous_raft.base.system.listening import close_server
 
 
 class Balancer:

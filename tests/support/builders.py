@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rendezvous_raft.core.commands import NewBranch, Scope
+from rendezvous_raft.cluster.core.commands import NewBranch, Scope
 from rendezvous_raft.types import BranchId, BranchKind, Region, Service, Tag, Zone
 
 

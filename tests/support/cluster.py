@@ -12,18 +12,18 @@ import msgpack
 
 from chaos.benches.fake_clock import LoopClock
 from chaos.benches.virtual_time import advance
-from rendezvous_raft.core import invariants, snapshot
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, AnnounceNames, BeginPast
+from rendezvous_raft.cluster.core import invariants, snapshot
+from rendezvous_raft.cluster.core.commands import EVIDENCE_VERSION, AnnounceNames, BeginPast
+from rendezvous_raft.cluster.node.node import Node
+from rendezvous_raft.cluster.node.ports import SilentObserver
+from rendezvous_raft.cluster.node.system import RandomIds
+from rendezvous_raft.cluster.replication.codec import COMMAND_VERSION
+from rendezvous_raft.cluster.replication.local import LocalReplicator
+from rendezvous_raft.cluster.replication.store import STORE
+from rendezvous_raft.cluster.server.build import build_server
 from rendezvous_raft.errors import Unavailable
-from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.ports import SilentObserver
-from rendezvous_raft.node.system import RandomIds
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MemberConfig
-from rendezvous_raft.replication.codec import COMMAND_VERSION
-from rendezvous_raft.replication.local import LocalReplicator
-from rendezvous_raft.replication.store import STORE
-from rendezvous_raft.server.build import build_server
 from support.waiting import until
 
 MINUTE, HOUR, DAY = 60, 3_600, 86_400

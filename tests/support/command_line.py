@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from click.testing import CliRunner, Result
 
-from rendezvous_raft.cli.app import app
+from rendezvous_raft.operations.cli.app import app
 
 Invoke = Callable[..., Result]
 """Runs a command line, given as one string, or in parts."""

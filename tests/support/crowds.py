@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 
 from chaos.semantics.memory import DIGITS, ulid
-from rendezvous_raft.core import batches
-from rendezvous_raft.core import commands as c
-from rendezvous_raft.core.past import ANY_TAG
+from rendezvous_raft.cluster.core import batches
+from rendezvous_raft.cluster.core import commands as c
+from rendezvous_raft.cluster.core.past import ANY_TAG
 from rendezvous_raft.protocol.shard_map import HOME, request_id_in
 from support.builders import branch
 

@@ -12,7 +12,7 @@ from copy import deepcopy
 from itertools import groupby
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.server.api.rpcs import Call
+from rendezvous_raft.cluster.server.api.rpcs import Call
 
 FIELDS = {
     field.name.title().replace("_", ""): field.name

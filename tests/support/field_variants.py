@@ -1,14 +1,14 @@
 """Values that differ in one field, for the tests that follow each field along its whole path.
 
 The tests take the fields from the classes, so a new field gets its tests without an edit. The
-recipe for a new field is in rendezvous_raft/core/DESIGN.md.
+recipe for a new field is in rendezvous_raft/cluster/core/DESIGN.md.
 """
 
 from __future__ import annotations
 
 from dataclasses import fields, replace
 
-from rendezvous_raft.core.commands import Close, NewBranch, Scope
+from rendezvous_raft.cluster.core.commands import Close, NewBranch, Scope
 from rendezvous_raft.types import BranchKind
 
 TEXT = "plain"

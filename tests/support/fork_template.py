@@ -26,8 +26,18 @@ from pathlib import Path
 from rendezvous_raft.__main__ import EXTRAS, _split
 
 MODULES = (
-    *("cli.app", "cli.cluster", "cli.monitor", "cli.server", "client"),
-    *("replication.raft.engine", "replication.raft.links.tcp", "server.main"),
+    *(
+        "operations.cli.app",
+        "operations.cli.cluster",
+        "operations.cli.monitor",
+        "operations.cli.server",
+        "client",
+    ),
+    *(
+        "cluster.replication.raft.engine",
+        "cluster.replication.raft.links.tcp",
+        "cluster.server.main",
+    ),
 )
 ORDER_BYTES_MAX = 1 << 20
 TEMPLATES = 3

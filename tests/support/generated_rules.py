@@ -6,10 +6,10 @@ import tomllib
 from collections import Counter
 from pathlib import Path
 
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
+from rendezvous_raft.base.system import clock, once
 from rendezvous_raft.client.evidence import reads_without_evidence
-from rendezvous_raft.system import clock, once
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import parse_server
 from rendezvous_raft.tracking import backoff
 from rendezvous_raft.tracking.reads import read_wait
 

@@ -20,10 +20,10 @@ from pathlib import Path
 import pytest
 import structlog
 
+from rendezvous_raft.base.system import once
 from rendezvous_raft.context import late, workload
 from rendezvous_raft.instrument.patching import imports
 from rendezvous_raft.instrument.patching.patcher import Patcher
-from rendezvous_raft.system import once
 
 
 class _LogStream:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -23,6 +24,7 @@ import pytest
 from scripts.checks.check_releases import ROOT, MissingRelease, check_out
 
 PATIENCE_S = 90
+_GROUP = re.compile(r"(?<=rendezvous_raft\.)(base|cluster|operations)\.")
 
 
 @dataclass(frozen=True)
@@ -36,6 +38,8 @@ class Version:
         own = {"PYTHONPATH": str(self.tree), "PYTHONDONTWRITEBYTECODE": ""}
         if self.tree == ROOT:  # Python finds it anyway, and the variables would prevent a fork.
             own = {}
+        if not (self.tree / "rendezvous_raft" / "cluster").exists():  # up to 0.11.0
+            arguments = [_GROUP.sub("", str(one)) for one in arguments]
         with subprocess.Popen(
             [sys.executable, *map(str, arguments)],
             cwd=self.tree,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import current_session, deadline
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import primary_liveness
 
 

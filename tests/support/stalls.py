@@ -14,9 +14,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from rendezvous_raft.base.system import clock, process
 from rendezvous_raft.client._calls import Call
 from rendezvous_raft.client._connections import RealTimeout
-from rendezvous_raft.system import clock, process
 
 STALL_S = 1.5
 """The longest stall that a quick test must survive."""

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from rendezvous_raft import AsyncClient, Client, Overloaded, RendezvousError
+from rendezvous_raft.cluster.server.api.series import Series
 from rendezvous_raft.context import Session, request_writes
-from rendezvous_raft.server.api.series import Series
 from rendezvous_raft.testing import TestServer, server
 
 

@@ -27,7 +27,7 @@ from rendezvous_raft import (
     Unavailable,
     WaitOutcome,
 )
-from rendezvous_raft.system.installation import install_command
+from rendezvous_raft.base.system.installation import install_command
 from rendezvous_raft.testing import RecordedCall, TestServer
 
 WAYS = ["direct", "port"]

@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rendezvous_raft.base.settings.loader import ConfigError
+from rendezvous_raft.base.settings.node import load_node_config
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.settings.loader import ConfigError
-from rendezvous_raft.settings.node import load_node_config
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.certificates import CertificateError, member_named, read_certificates
 from rendezvous_raft.tls.client_files import ClientTlsFiles

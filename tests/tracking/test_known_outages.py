@@ -170,7 +170,7 @@ def test_no_jitter_of_the_retries_hides_an_outage(is_repeated, monkeypatch):
 
 def test_the_time_of_a_fallback_is_charged_to_the_request(monkeypatch):
     now, budgets = SimpleNamespace(s=1.0), []
-    monkeypatch.setattr("rendezvous_raft.system.clock.monotonic", lambda: now.s)
+    monkeypatch.setattr("rendezvous_raft.base.system.clock.monotonic", lambda: now.s)
 
     async def fall_back(rule, left_s, wait_on):  # a stand-in for a silent primary
         budgets.append(left_s)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 START = """
 import logging.config, os, sys, threading, time
 from rendezvous_raft.client import evidence
-from rendezvous_raft.system import process
+from rendezvous_raft.base.system import process
 from rendezvous_raft.tracking.reads.reader import Reader
 Reader(None, None)
 evidence.TOTALS_S = 3_600

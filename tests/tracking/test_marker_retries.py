@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from rendezvous_raft.base.system.process import per_process
 from rendezvous_raft.client import evidence, queue_budget
-from rendezvous_raft.system.process import per_process
 from rendezvous_raft.tracking.writes import marker_retries
 
 

@@ -13,10 +13,10 @@ from prometheus_client import REGISTRY
 from support.process_state import forget, run_in_fork
 from tracking_bench import STRICT, Server, begin_write, new_id, page_after, request
 
+from rendezvous_raft.base.system.process import per_process
 from rendezvous_raft.client import background
 from rendezvous_raft.context import use_session
 from rendezvous_raft.errors import Unavailable
-from rendezvous_raft.system.process import per_process
 from rendezvous_raft.tracking.reads import observations, unprotected
 from rendezvous_raft.tracking.reads.observations import Finding, note
 

@@ -14,8 +14,8 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from support.process_state import forget
 from tracking_bench import FALLBACK, LENIENT, STRICT, answering, begin_write, request
 
+from rendezvous_raft.base.system import read_metrics, tracing
 from rendezvous_raft.context import Session
-from rendezvous_raft.system import read_metrics, tracing
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def test_the_labels_are_bounded(server, counted):
 
 WORKERS = """
 import os, signal, sys
-from rendezvous_raft.system import tracing
+from rendezvous_raft.base.system import tracing
 tracing.count_fresh_read("shop")
 assert "prometheus_client" not in sys.modules
 import prometheus_client

@@ -23,9 +23,9 @@ from tracking_bench import (
     sync_and_async,
 )
 
+from rendezvous_raft.base.proofs.lost_writes import Relation
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument import Rule
-from rendezvous_raft.proofs.lost_writes import Relation
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 from rendezvous_raft.tracking.reads import read_wait
 from rendezvous_raft.tracking.reads.wait_budget import read_state_of

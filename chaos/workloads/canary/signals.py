@@ -15,12 +15,12 @@ import yaml
 
 from chaos.running import history
 from chaos.running.stage import Stage
-from rendezvous_raft.admin.health import check_health
-from rendezvous_raft.admin.target import Target
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import fetch_page, fetch_readiness
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
 from rendezvous_raft.lab.stores.process import find_program
+from rendezvous_raft.operations.admin.health import check_health
+from rendezvous_raft.operations.admin.target import Target
 
 RULES = Path(__file__).parents[3] / "deploy/prometheus/rules/rendezvous.yml"
 GROUPS = ("rendezvous-cluster", "rendezvous-writes", "rendezvous-node")

@@ -13,13 +13,13 @@ from pathlib import Path
 
 from chaos.running.nodes import READY_TIMEOUT_S
 from chaos.running.stage import Stage
-from rendezvous_raft.admin.scaling.providers import LocalProvider
 from rendezvous_raft.devcluster.cluster import monitor_command
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.shards import running_gateway
 from rendezvous_raft.devcluster.store import DevStore
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports, monitor_toml
 from rendezvous_raft.lab.stores.process import find_program
+from rendezvous_raft.operations.admin.scaling.providers import LocalProvider
 
 SERVICE, REGIONS = "posts", ("eu", "us")
 LAG_S = 0.3
@@ -34,7 +34,7 @@ SCALER_FLAGS = (
     " --cool-down 3s --shrink-after 12s --drain 5s"
 )
 AS_CHILD = (
-    "import sys; from rendezvous_raft.cli import app, server;"
+    "import sys; from rendezvous_raft.operations.cli import app, server;"
     " server.die_with(int(sys.argv.pop(1))); app.main()"
 )
 """Runs the command line so that it ends together with the process whose id is its first argument.

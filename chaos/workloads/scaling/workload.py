@@ -26,10 +26,10 @@ from chaos.workloads.scaling.parts import REGIONS, Parts
 from chaos.workloads.scaling.plot import Sample, draw
 from chaos.workloads.scaling.posts import TIMEOUT_S, Posts
 from rendezvous_raft import AsyncClient
-from rendezvous_raft.admin.scaling.scaler import step_in
 from rendezvous_raft.client.descriptions import ClusterDescription
 from rendezvous_raft.client.shard_admin import ShardAdmin, ShardDescription
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.operations.admin.scaling.scaler import step_in
 from rendezvous_raft.protocol.shard_map import HOME, Shard
 from rendezvous_raft.types import Role
 

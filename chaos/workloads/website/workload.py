@@ -31,13 +31,13 @@ from chaos.running.browsers import PAGE_HEADERS
 from chaos.running.history import WEBSITE, Failed, Outcome, Read, Written
 from chaos.running.nodes import READY_TIMEOUT_S, NotRecovered
 from chaos.running.stage import NODES, Fault, Stage, Turn, evidence
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import Server
 from rendezvous_raft.devcluster.cluster import monitor_command
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports, monitor_toml
 from rendezvous_raft.instrument.receive import Reception
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import Server
 from rendezvous_raft.tracking.checkpoints.ticket import FREE_S
 
 STANDALONE, CLUSTER = MODES = ("standalone", "cluster")

@@ -54,6 +54,8 @@ from pymongo.errors import (
 from pymongo.server_type import SERVER_TYPE
 from pymongo.topology_description import TOPOLOGY_TYPE
 
+from rendezvous_raft.base.proofs.names import Namer
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.mongodb import calls
 from rendezvous_raft.instrument.mongodb.calls import READS, WRITES, CallEffects, Namespace
@@ -67,11 +69,9 @@ from rendezvous_raft.instrument.ordered import OrderedInstrumentor
 from rendezvous_raft.instrument.patching import private_names
 from rendezvous_raft.instrument.patching.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.proofs.names import Namer
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE, record_prefix
 from rendezvous_raft.protocol.shard_map import with_hint
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.primary_liveness import run_until

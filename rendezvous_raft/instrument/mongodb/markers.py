@@ -23,8 +23,9 @@ from typing import Any
 from pymongo import AsyncMongoClient, ReadPreference
 from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
 
+from rendezvous_raft.base.proofs.names import name_of
+from rendezvous_raft.base.system import Logger, clock
 from rendezvous_raft.instrument.server_clock import ServerClock
-from rendezvous_raft.proofs.names import name_of
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import GENERATED_ID
 from rendezvous_raft.protocol.markers import (
@@ -36,7 +37,6 @@ from rendezvous_raft.protocol.markers import (
     RECORDS_MAX,
     record_prefix,
 )
-from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.read_source import AbsenceReason

@@ -14,9 +14,9 @@ from typing import Any
 from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import ConfigurationError
 
+from rendezvous_raft.base.system import Logger
 from rendezvous_raft.instrument import encryption
 from rendezvous_raft.instrument.encryption import Encryption, WeakerEncryption
-from rendezvous_raft.system import Logger
 
 _FILES = {"tlscafile": "sslrootcert", "tlscrlfile": "sslcrl", "tlscertificatekeyfile": "sslcert"}
 

@@ -27,6 +27,8 @@ from typing import Any
 
 import redis
 
+from rendezvous_raft.base.proofs.redis_role import Role
+from rendezvous_raft.base.system import Logger, clock
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.ordered import QUEUE_PAUSE_S
@@ -41,8 +43,6 @@ from rendezvous_raft.instrument.redis.primary_pool import (
     PrimaryPools,
 )
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.proofs.redis_role import Role
-from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.primary_liveness import run_until

@@ -19,14 +19,14 @@ from typing import Any
 
 import redis
 
+from rendezvous_raft.base.proofs.redis_role import Role
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, text
 from rendezvous_raft.instrument.redis.server_role import is_cross_slot, is_only_shard
 from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
-from rendezvous_raft.proofs.redis_role import Role
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import marker_key, stream_key
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.checkpoints import positions
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 

@@ -35,15 +35,15 @@ from typing import Any
 
 import redis
 
+from rendezvous_raft.base.proofs.redis_role import Role
+from rendezvous_raft.base.system import clock, process
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, text
 from rendezvous_raft.instrument.redis.markers import get_each, identity_of
 from rendezvous_raft.instrument.redis.server_role import is_cross_slot, is_only_shard
 from rendezvous_raft.instrument.rule_types.redis import MarkerPlace
 from rendezvous_raft.instrument.server_clock import ServerClock
-from rendezvous_raft.proofs.redis_role import Role
 from rendezvous_raft.protocol import counters, horizon
-from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.database_identity import ID_LENGTH
 

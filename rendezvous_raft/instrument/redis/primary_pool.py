@@ -29,11 +29,11 @@ import redis.asyncio
 import redis.asyncio.sentinel
 import redis.sentinel
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.instrument.encryption import Encryption, may_be_cause
 from rendezvous_raft.instrument.redis import tls_options
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, text
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import asking_primary
 from rendezvous_raft.tracking.primary_liveness import start_work

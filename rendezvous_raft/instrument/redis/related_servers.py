@@ -22,14 +22,14 @@ from typing import Any
 
 import redis
 
+from rendezvous_raft.base.proofs.redis_role import Role
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.instrument.encryption import WeakerEncryption
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.checkpoint_writer import address_of, connect
 from rendezvous_raft.instrument.redis.server_role import role_of
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.rule_types.redis import covers_related
-from rendezvous_raft.proofs.redis_role import Role
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX, REFUSAL_S
 from rendezvous_raft.tracking.sync_async import run_now
 

@@ -20,11 +20,11 @@ from fnmatch import fnmatchcase
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from rendezvous_raft.base.system import Logger, once
 from rendezvous_raft.client import evidence
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import Command, effects_of, keys_of
-from rendezvous_raft.system import Logger, once
 from rendezvous_raft.tracking.reads import unprotected
 
 _UNCOVERED = (

@@ -12,9 +12,9 @@ from contextlib import suppress as ignore
 
 import redis
 
+from rendezvous_raft.base.proofs.redis_role import Role
 from rendezvous_raft.instrument.redis.borrowed_connection import BorrowedConnection
 from rendezvous_raft.instrument.redis.commands import text
-from rendezvous_raft.proofs.redis_role import Role
 from rendezvous_raft.tracking.backoff import Backoff
 
 

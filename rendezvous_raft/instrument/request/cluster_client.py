@@ -13,8 +13,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
+from rendezvous_raft.base.settings import inputs
 from rendezvous_raft.context.request_writes import onlookers
-from rendezvous_raft.settings import inputs
 from rendezvous_raft.tracking.writes.close_waits import CloseWaiter
 
 if TYPE_CHECKING:  # they load gRPC

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
+from rendezvous_raft.base.system import clock, once, tracing
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import RendezvousContext, Session, current_session
 from rendezvous_raft.context.claims import claims_of
@@ -30,7 +31,6 @@ from rendezvous_raft.instrument.rule import needs_cluster
 from rendezvous_raft.instrument.rule_types.holds import TIMEOUT_S, WHY_CLUSTER
 from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.protocol.policies import check_seconds
-from rendezvous_raft.system import clock, once, tracing
 from rendezvous_raft.tracking.blocks import is_tracked
 from rendezvous_raft.tracking.reads import observations
 from rendezvous_raft.tracking.reads.wait_budget import WaitBudget, read_state_of

@@ -30,6 +30,7 @@ from functools import partial, wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
+from rendezvous_raft.base.system import Logger, clock, tracing
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.context import Session, entered_session, use_session
@@ -47,7 +48,6 @@ from rendezvous_raft.protocol.call_limits import NAME_BYTES_MAX, REQUIRED_BRANCH
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.off_switch import is_disabled
 from rendezvous_raft.protocol.policies import OnTimeout, check_policy, check_timeout
-from rendezvous_raft.system import Logger, clock, tracing
 from rendezvous_raft.tracking.reads import observations
 from rendezvous_raft.tracking.reads.decision import RECENT_S
 from rendezvous_raft.tracking.reads.observations import Finding

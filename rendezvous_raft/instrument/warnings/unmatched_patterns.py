@@ -12,8 +12,8 @@ from fnmatch import fnmatchcase
 from typing import Any
 from weakref import WeakSet
 
+from rendezvous_raft.base.system import Logger, clock, process
 from rendezvous_raft.context import entered_session
-from rendezvous_raft.system import Logger, clock, process
 
 PATIENCE_S = 60.0
 """How long after the first call a pattern may stay without a match. One call uses only some of the

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from functools import partial
 
+from rendezvous_raft.base.settings import inputs
+from rendezvous_raft.base.system import Logger
 from rendezvous_raft.instrument.patching.imports import after_import
 from rendezvous_raft.instrument.patching.versions import installed_version
-from rendezvous_raft.settings import inputs
-from rendezvous_raft.system import Logger
 
 COVERED = {
     "celery": ("celery",),

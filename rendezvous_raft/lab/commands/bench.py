@@ -18,10 +18,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from rendezvous_raft.cli.invocation import confirm, fail, output_options, session_of
-from rendezvous_raft.cli.output import OutputFormat, Table
-from rendezvous_raft.cli.parameters import examples
-from rendezvous_raft.cli.session import ExitCode, Session
+from rendezvous_raft.base.observability.logs import configure_logs
+from rendezvous_raft.base.system.installation import install_command, installed_versions
 from rendezvous_raft.lab.channels import CHANNELS
 from rendezvous_raft.lab.commands import cluster as bench_cluster
 from rendezvous_raft.lab.commands.trials import (
@@ -57,8 +55,10 @@ from rendezvous_raft.lab.stores.geo import POSTS_MAX
 from rendezvous_raft.lab.traces import RunSummary
 from rendezvous_raft.lab.trial import LINKED_DATASTORES, Mode, Progress
 from rendezvous_raft.lab.workload import Load
-from rendezvous_raft.observability.logs import configure_logs
-from rendezvous_raft.system.installation import install_command, installed_versions
+from rendezvous_raft.operations.cli.invocation import confirm, fail, output_options, session_of
+from rendezvous_raft.operations.cli.output import OutputFormat, Table
+from rendezvous_raft.operations.cli.parameters import examples
+from rendezvous_raft.operations.cli.session import ExitCode, Session
 
 BODY_BYTES_MAX = 16 * 2**20
 RUNS = 10

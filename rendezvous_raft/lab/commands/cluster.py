@@ -15,13 +15,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from rendezvous_raft.admin.figures import cell
-from rendezvous_raft.cli.dev import parse_latencies
-from rendezvous_raft.cli.invocation import output_options, same_command, session_of
-from rendezvous_raft.cli.options import DURATION
-from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.parameters import examples
-from rendezvous_raft.cli.session import ExitCode
+from rendezvous_raft.base.system.installation import install_command, installed_versions
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.lab import capacity
 from rendezvous_raft.lab.callers import KINDS
@@ -42,8 +36,14 @@ from rendezvous_raft.lab.sizing import RTT_MS, measure_sizing
 from rendezvous_raft.lab.stores.geo import POSTS_MAX
 from rendezvous_raft.lab.stores.process import find_program
 from rendezvous_raft.lab.trial import Progress
+from rendezvous_raft.operations.admin.figures import cell
+from rendezvous_raft.operations.cli.dev import parse_latencies
+from rendezvous_raft.operations.cli.invocation import output_options, same_command, session_of
+from rendezvous_raft.operations.cli.options import DURATION
+from rendezvous_raft.operations.cli.output import Table
+from rendezvous_raft.operations.cli.parameters import examples
+from rendezvous_raft.operations.cli.session import ExitCode
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, REGIONS_PER_CALL_MAX, StateLimits
-from rendezvous_raft.system.installation import install_command, installed_versions
 
 OUTSTANDING_MAX = 10_000
 FAILOVER_RATE = 40

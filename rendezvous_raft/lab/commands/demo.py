@@ -10,12 +10,8 @@ from pathlib import Path
 import click
 import uvloop
 
-from rendezvous_raft.admin.figures import Distribution
-from rendezvous_raft.cli.dev import EVENT_TEXTS
-from rendezvous_raft.cli.invocation import output_options, session_of
-from rendezvous_raft.cli.output import OutputFormat, Table
-from rendezvous_raft.cli.parameters import examples
-from rendezvous_raft.cli.session import ExitCode, Session
+from rendezvous_raft.base.observability.logs import configure_logs
+from rendezvous_raft.base.system.installation import install_command, installed_versions
 from rendezvous_raft.lab.commands.trials import (
     latencies_of,
     load_options,
@@ -31,8 +27,12 @@ from rendezvous_raft.lab.demo_report import (
 )
 from rendezvous_raft.lab.traces import RunSummary
 from rendezvous_raft.lab.trial import DATASTORES
-from rendezvous_raft.observability.logs import configure_logs
-from rendezvous_raft.system.installation import install_command, installed_versions
+from rendezvous_raft.operations.admin.figures import Distribution
+from rendezvous_raft.operations.cli.dev import EVENT_TEXTS
+from rendezvous_raft.operations.cli.invocation import output_options, session_of
+from rendezvous_raft.operations.cli.output import OutputFormat, Table
+from rendezvous_raft.operations.cli.parameters import examples
+from rendezvous_raft.operations.cli.session import ExitCode, Session
 
 P99_PER_MEDIAN = 2.5
 """Default of --lag-p99-ms for the embedded store, as a multiple of the median."""

@@ -11,16 +11,16 @@ from typing import Any, Self, TypeVar
 
 import click
 
-from rendezvous_raft.cli.dev import parse_latencies, parse_names
-from rendezvous_raft.cli.invocation import fail
-from rendezvous_raft.cli.session import ExitCode, Session
+from rendezvous_raft.base.system.signals import on_signals
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import NodeFailed
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.lab.stores.geo import POSTS_MAX, GeoStoreError
 from rendezvous_raft.lab.trial import Progress
-from rendezvous_raft.system.signals import on_signals
+from rendezvous_raft.operations.cli.dev import parse_latencies, parse_names
+from rendezvous_raft.operations.cli.invocation import fail
+from rendezvous_raft.operations.cli.session import ExitCode, Session
 
 DEFAULT_RTT_MS = {"eu-us": 80.0, "eu-ap": 160.0, "us-ap": 140.0}
 OTHER_RTT_MS = 80.0

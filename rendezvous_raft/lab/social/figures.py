@@ -7,10 +7,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from rendezvous_raft.admin.figures import percentile
 from rendezvous_raft.lab.report import Panel, Report, Row, ratio
 from rendezvous_raft.lab.social.services import COMPOSE, STORAGE, TIMELINE
 from rendezvous_raft.lab.social.trace import Step
+from rendezvous_raft.operations.admin.figures import percentile
 
 BASELINE, NCC, RENDEZVOUS, KILLED = "baseline", "ncc", "rendezvous", "node killed"
 STEPS = ("request", "write", "publish", "arrival", "deliver")

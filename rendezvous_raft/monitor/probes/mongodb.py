@@ -20,6 +20,7 @@ from pymongo.errors import ConfigurationError, InvalidURI, OperationFailure, PyM
 from pymongo.read_concern import ReadConcern
 from pymongo.uri_parser import parse_host, parse_uri
 
+from rendezvous_raft.base.settings.urls import unreadable_files
 from rendezvous_raft.monitor.ports import (
     Marker,
     PendingBranch,
@@ -38,7 +39,6 @@ from rendezvous_raft.protocol.markers import (
     MONGODB_INDEX,
     MONGODB_WRITTEN_AT,
 )
-from rendezvous_raft.settings.urls import unreadable_files
 from rendezvous_raft.types import BranchId, Service
 
 BATCH_MAX = 500

@@ -14,6 +14,8 @@ from typing import Any
 
 import pymysql
 
+from rendezvous_raft.base.settings.servers import Server
+from rendezvous_raft.base.settings.urls import unreadable_files
 from rendezvous_raft.monitor.driver_options import connect_arguments
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.sql import (
@@ -31,8 +33,6 @@ from rendezvous_raft.protocol.markers import (
     MYSQL_UNSAFE_TABLES,
     Layout,
 )
-from rendezvous_raft.settings.servers import Server
-from rendezvous_raft.settings.urls import unreadable_files
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 500

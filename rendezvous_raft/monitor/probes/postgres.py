@@ -13,6 +13,7 @@ from typing import Any
 import asyncpg
 import structlog
 
+from rendezvous_raft.base.settings.urls import split_url, unreadable_files
 from rendezvous_raft.monitor.driver_options import postgres_url
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.sql import (
@@ -23,7 +24,6 @@ from rendezvous_raft.monitor.probes.sql import (
     SqlServer,
 )
 from rendezvous_raft.protocol.markers import MARKER_TABLE, POSTGRES_SCHEMA, POSTGRES_UNSAFE_TABLES
-from rendezvous_raft.settings.urls import split_url, unreadable_files
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 1_000

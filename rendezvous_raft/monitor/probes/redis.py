@@ -19,6 +19,8 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError, ResponseError
 
+from rendezvous_raft.base.proofs.redis_role import Role
+from rendezvous_raft.base.settings.urls import redis_error_text, unreadable_files
 from rendezvous_raft.monitor.driver_options import redis_tls_arguments
 from rendezvous_raft.monitor.ports import (
     Marker,
@@ -30,7 +32,6 @@ from rendezvous_raft.monitor.ports import (
 from rendezvous_raft.monitor.probes.endpoint import Endpoint, ask_all, finish_all
 from rendezvous_raft.monitor.probes.intersection import intersect
 from rendezvous_raft.monitor.probes.redis_stream import FEED_BATCH_MAX, feed_pause_s, read_entries
-from rendezvous_raft.proofs.redis_role import Role
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import (
     COMPAT_TTL_WARNING,
@@ -38,7 +39,6 @@ from rendezvous_raft.protocol.markers import (
     Layout,
     stream_key,
 )
-from rendezvous_raft.settings.urls import redis_error_text, unreadable_files
 from rendezvous_raft.types import BranchId, Service
 
 BATCH_MAX = 500

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rendezvous_raft.base.proofs.redis_role import Role
 from rendezvous_raft.monitor.ports import ProbeError
 from rendezvous_raft.monitor.positions import Positions, Undecided, changed
 from rendezvous_raft.monitor.probes.redis import RedisProbe, RedisServer
-from rendezvous_raft.proofs.redis_role import Role
 
 
 class RedisPositions(Positions[RedisServer, Role]):

@@ -22,6 +22,7 @@ from itertools import chain
 from typing import Any, ClassVar
 from urllib.parse import unquote, urlsplit
 
+from rendezvous_raft.base.settings.urls import split_url
 from rendezvous_raft.monitor.ports import (
     Marker,
     PendingBranch,
@@ -33,7 +34,6 @@ from rendezvous_raft.monitor.probes.intersection import intersect
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import MARKER_TABLE
-from rendezvous_raft.settings.urls import split_url
 from rendezvous_raft.types import BranchId, Service
 
 ANSWER_TIMEOUT_S = 2.0

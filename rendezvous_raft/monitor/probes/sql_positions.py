@@ -14,18 +14,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple
 
-from rendezvous_raft.monitor.ports import ProbeError
-from rendezvous_raft.monitor.positions import Positions, Undecided, changed
-from rendezvous_raft.monitor.probes.sql import SqlProbe, SqlServer
-from rendezvous_raft.proofs import gtids, sql_server, wal_positions
-from rendezvous_raft.proofs.sql_primary import (
+from rendezvous_raft.base.proofs import gtids, sql_server, wal_positions
+from rendezvous_raft.base.proofs.sql_primary import (
     Change,
     NotPrimary,
     Primary,
     require_primary,
     require_same_history,
 )
-from rendezvous_raft.proofs.sql_replication import (
+from rendezvous_raft.base.proofs.sql_replication import (
     Connection,
     NotItsPrimary,
     ProofResult,
@@ -33,8 +30,11 @@ from rendezvous_raft.proofs.sql_replication import (
     StandbyProof,
     replica_on,
 )
-from rendezvous_raft.proofs.sql_text import literals
-from rendezvous_raft.proofs.wal_positions import Feeds, WalPosition
+from rendezvous_raft.base.proofs.sql_text import literals
+from rendezvous_raft.base.proofs.wal_positions import Feeds, WalPosition
+from rendezvous_raft.monitor.ports import ProbeError
+from rendezvous_raft.monitor.positions import Positions, Undecided, changed
+from rendezvous_raft.monitor.probes.sql import SqlProbe, SqlServer
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 
 _Rows = list[list[str]]

@@ -23,7 +23,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from rendezvous_raft.system import clock, tracing
+from rendezvous_raft.base.system import clock, tracing
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX, Backoff
 from rendezvous_raft.tracking.blocks import while_suppressed
 from rendezvous_raft.tracking.call_deadlines import STEP_S_MIN, asking_primary, primary_end_s

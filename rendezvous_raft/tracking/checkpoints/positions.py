@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.system import clock
 
 _SIGN = "#"
 """Begins the id of a position. No branch id has this character."""

@@ -15,8 +15,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context.handling import Priority
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
 from rendezvous_raft.tracking.checkpoints.freshness_budget import FreshnessBudget
 

@@ -19,8 +19,8 @@ marker check, or make one more go ahead and be counted.
 
 from __future__ import annotations
 
+from rendezvous_raft.base.system import process
 from rendezvous_raft.context import Session, workload
-from rendezvous_raft.system import process
 
 _all_waiting = process.per_process(set[object])
 """The waiting reads of all replicas, because they may share the threads of one server."""

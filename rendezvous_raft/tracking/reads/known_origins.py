@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress as ignore
 
-from rendezvous_raft.system import clock
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.database_identity import without_server
 from rendezvous_raft.tracking.read_source import AbsenceReason, RuleSettings, Source

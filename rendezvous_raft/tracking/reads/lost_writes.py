@@ -16,13 +16,13 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain, islice
 
-from rendezvous_raft.proofs.lost_writes import (
+from rendezvous_raft.base.proofs.lost_writes import (
     LOST,
     RELEASED_AT_ONCE_MAX,
     MissingWrite,
     reporting_once,
 )
-from rendezvous_raft.system import EventCounts, Logger, clock, once
+from rendezvous_raft.base.system import EventCounts, Logger, clock, once
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.call_deadlines import asking_primary

@@ -20,10 +20,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from contextlib import suppress as ignore
 
+from rendezvous_raft.base.system import Logger, clock, once
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
-from rendezvous_raft.system import Logger, clock, once
 from rendezvous_raft.tracking.blocks import suppress, suppressed
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.read_source import (

@@ -20,7 +20,7 @@ from functools import cache
 from itertools import takewhile
 from typing import NamedTuple
 
-from rendezvous_raft.system import clock
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.tracking.reads.decision import RECENT_S
 
 KEPT_FACTOR = 3

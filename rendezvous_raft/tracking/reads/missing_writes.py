@@ -17,11 +17,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from functools import partial
 
+from rendezvous_raft.base.proofs.lost_writes import MissingWrite
+from rendezvous_raft.base.system import tracing
+from rendezvous_raft.base.system.tracing import Cause
 from rendezvous_raft.context import UNCONFIRMED, Session, workload
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.proofs.lost_writes import MissingWrite
-from rendezvous_raft.system import tracing
-from rendezvous_raft.system.tracing import Cause
 from rendezvous_raft.tracking.checkpoints.ticket import FREE_S
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.read_source import AbsenceReason, MissingTable

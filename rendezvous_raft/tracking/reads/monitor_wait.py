@@ -5,7 +5,7 @@ Such a read waits at its node until the monitors have closed the branches of its
 
 from __future__ import annotations
 
-from rendezvous_raft.system.tracing import Cause
+from rendezvous_raft.base.system.tracing import Cause
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import GRACE_S
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import (
     CheckpointCause,

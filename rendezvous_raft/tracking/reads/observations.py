@@ -20,10 +20,10 @@ from contextlib import suppress
 from contextvars import ContextVar
 from enum import StrEnum
 
+from rendezvous_raft.base.settings import inputs
+from rendezvous_raft.base.system import EventCounts, Logger, process
+from rendezvous_raft.base.system.callers import place_in_application
 from rendezvous_raft.context import current_session
-from rendezvous_raft.settings import inputs
-from rendezvous_raft.system import EventCounts, Logger, process
-from rendezvous_raft.system.callers import place_in_application
 
 VARIABLE = "RENDEZVOUS_OBSERVE"
 PIPE_VARIABLE = "RENDEZVOUS_OBSERVE_PIPE"

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rendezvous_raft.base.system import clock, tracing
+from rendezvous_raft.base.system.callers import place_in_application
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
 from rendezvous_raft.context.claims import claimed_markers
 from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.system import clock, tracing
-from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import required_checkpoint, stand_ins
 from rendezvous_raft.tracking.read_source import AbsenceReason, RuleSettings, Source
 from rendezvous_raft.tracking.reads import observations, unprotected

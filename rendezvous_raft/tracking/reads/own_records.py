@@ -9,7 +9,7 @@ on the replica. One client has just created an order, so its read falls back.
 
 from __future__ import annotations
 
-from rendezvous_raft.system import clock, tracing
+from rendezvous_raft.base.system import clock, tracing
 from rendezvous_raft.tracking.blocks import while_suppressed
 from rendezvous_raft.tracking.call_deadlines import asking_primary
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue

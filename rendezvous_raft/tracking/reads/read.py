@@ -14,12 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rendezvous_raft.base.system import EventCounts, clock, once, tracing
+from rendezvous_raft.base.system.callers import place_in_application
+from rendezvous_raft.base.system.tracing import Outcome
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
-from rendezvous_raft.system import EventCounts, clock, once, tracing
-from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.system.tracing import Outcome
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.read_source import RuleSettings, Source
 from rendezvous_raft.tracking.reads import unprotected

@@ -18,11 +18,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
 from rendezvous_raft.context.deadline import seconds_to_deadline
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import GRACE_S
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import CheckpointCause
 from rendezvous_raft.tracking.checkpoints.ticket import FREE_S

@@ -16,11 +16,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from rendezvous_raft.base.system import clock
+from rendezvous_raft.base.system.tracing import Cause
 from rendezvous_raft.context.claims import claimed_markers
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.system import clock
-from rendezvous_raft.system.tracing import Cause
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import GRACE_S
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import CheckpointCause
 from rendezvous_raft.tracking.checkpoints.ticket import FREE_S

@@ -35,11 +35,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from rendezvous_raft.base.system import clock, tracing
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.context.claims import claims_of
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import required_checkpoint
 from rendezvous_raft.tracking.read_source import RuleSettings, SeenMarkers, Source
 from rendezvous_raft.tracking.reads import observations

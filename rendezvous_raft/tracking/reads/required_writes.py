@@ -31,6 +31,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client.evidence import Reason, reason_of
 from rendezvous_raft.context import FIRST_REVISION, LOST, UNCONFIRMED, Session, use_session
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED
@@ -48,7 +49,6 @@ from rendezvous_raft.errors import (
 from rendezvous_raft.protocol.call_limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import end_of_wait_s, within_deadline
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import Checkpoint, CheckpointQueue

@@ -16,13 +16,13 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session
 from rendezvous_raft.context.claims import claimed_markers
 from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import while_suppressed
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import Checkpoint, CheckpointQueue
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import (

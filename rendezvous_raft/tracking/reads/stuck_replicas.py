@@ -27,8 +27,8 @@ import math
 from collections.abc import Callable, Collection
 from contextlib import suppress as ignore
 
-from rendezvous_raft.system import clock, tracing
-from rendezvous_raft.system.tracing import Cause
+from rendezvous_raft.base.system import clock, tracing
+from rendezvous_raft.base.system.tracing import Cause
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX, Backoff
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.call_deadlines import asking_primary

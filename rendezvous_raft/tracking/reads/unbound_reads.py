@@ -18,9 +18,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import Session, workload
 from rendezvous_raft.context.handling import Priority
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import (
     CheckpointCause,
     RequiredCheckpoint,

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rendezvous_raft.base.system import once, tracing
+from rendezvous_raft.base.system.callers import place_in_application
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import claim_missing_context, current_session
-from rendezvous_raft.system import once, tracing
-from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking.read_source import RuleSettings
 from rendezvous_raft.tracking.reads import observations
 

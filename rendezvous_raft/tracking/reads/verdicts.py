@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from rendezvous_raft.base.system.tracing import Cause
 from rendezvous_raft.client.evidence import Reason, reason_of
 from rendezvous_raft.context.claims import is_unverified
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.system.tracing import Cause
 from rendezvous_raft.tracking.checkpoints.required_checkpoints import CheckpointCause
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.reads.decision import Evidence, is_accepted

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import math
 
+from rendezvous_raft.base.system import clock, tracing
 from rendezvous_raft.context import Session
-from rendezvous_raft.system import clock, tracing
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.call_deadlines import allowance_s, within_deadline
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import Checkpoint, CheckpointQueue

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client.claim_waits import await_claims
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import FIRST_REVISION, LOST, UNCONFIRMED, Session, use_session
@@ -36,7 +37,6 @@ from rendezvous_raft.errors import (
 )
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import REQUIRED_BRANCHES_MAX
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.cluster_outages import ANSWER_S, NO_ANSWER, ClusterOutages
 from rendezvous_raft.tracking.sync_async import resolved
 from rendezvous_raft.types import Status, Verdict

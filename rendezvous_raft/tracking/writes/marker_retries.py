@@ -19,9 +19,9 @@ from collections import deque
 from collections.abc import Callable
 from contextvars import Context
 
+from rendezvous_raft.base.system import Logger, clock, once, process
 from rendezvous_raft.client.evidence import count_dropped
 from rendezvous_raft.client.queue_budget import FULL, budget
-from rendezvous_raft.system import Logger, clock, once, process
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sync_async import resolved, run_now

@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from rendezvous_raft.base.system import Logger, clock, process, tracing
 from rendezvous_raft.client import AsyncClient, Client, background, reports
 from rendezvous_raft.client.arguments import BranchSpec, CloseSpec
 from rendezvous_raft.client.batches import StreamBatches, ThreadBatches
@@ -31,7 +32,6 @@ from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.errors import LimitExceeded, RendezvousError, UnknownName
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import WITHDRAWN
-from rendezvous_raft.system import Logger, clock, process, tracing
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 RECORD_BYTES = 1_000

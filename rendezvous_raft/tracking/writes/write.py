@@ -42,11 +42,11 @@ from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ref
 
+from rendezvous_raft.base.system import EventCounts, clock, once, tracing
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol.call_limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.markers import BESIDE
-from rendezvous_raft.system import EventCounts, clock, once, tracing
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.gaps import EvidenceGap
 from rendezvous_raft.tracking.read_source import (

@@ -32,8 +32,8 @@ def rig(servers, request, tmp_path):
 @pytest.fixture
 def without_positions(monkeypatch):
     """A stand-in for a server whose positions prove nothing, such as Aurora."""
-    from rendezvous_raft.proofs import gtids
-    from rendezvous_raft.proofs.wal_positions import Feeds
+    from rendezvous_raft.base.proofs import gtids
+    from rendezvous_raft.base.proofs.wal_positions import Feeds
 
     monkeypatch.setattr(Feeds, "note_search", lambda *_: None)
     monkeypatch.setattr(gtids, "MARIADB", None)

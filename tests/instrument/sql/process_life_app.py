@@ -18,11 +18,11 @@ from django.conf import settings
 from django.db import connections, transaction
 
 from rendezvous_raft import Client, RendezvousError, current_context, use_context
+from rendezvous_raft.base.system import process
 from rendezvous_raft.client import background, evidence
 from rendezvous_raft.instrument import Work, fresh
 from rendezvous_raft.instrument.sql import PostgresInstrumentor, SqlRule
 from rendezvous_raft.instrument.sql.fallback import read
-from rendezvous_raft.system import process
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 
 SCENARIO, CLUSTER, PRIMARY, REPLICA = sys.argv[1:]

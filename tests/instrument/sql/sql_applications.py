@@ -29,6 +29,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from support.process_state import forget
 from support.waiting import until_sync
 
+from rendezvous_raft.base.sql_drivers import error_code
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import use_session
 from rendezvous_raft.devcluster.topology import free_ports
@@ -38,7 +39,6 @@ from rendezvous_raft.instrument.sql.adapters import django_databases as django_a
 from rendezvous_raft.instrument.sql.adapters import sqlalchemy_engines
 from rendezvous_raft.lab.stores.sql import UNPRIVILEGED, _without_root, find_postgres
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.shims.sql_drivers import error_code
 
 DJANGO = "psycopg"
 ORIGIN = f"INSERT INTO rendezvous_branches (branch_id) VALUES ('{horizon.ORIGIN}{1:026}')"

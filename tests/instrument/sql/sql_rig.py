@@ -36,6 +36,7 @@ from support.process_state import forget
 from support.waiting import until_sync
 
 from rendezvous_raft import DeadlineExceeded
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor, SqlRule
 from rendezvous_raft.instrument.sql import call as sql_call
@@ -44,7 +45,6 @@ from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.sql import PostgresStore
-from rendezvous_raft.system import clock
 from rendezvous_raft.testing import TestServer
 
 POSTGRES = ["psycopg", "psycopg_async", "psycopg2", "asyncpg"]

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.instrument.sql import PostgresInstrumentor, SqlRule
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address
 from rendezvous_raft.instrument.sql.language.catalog import Catalog
 from rendezvous_raft.instrument.sql.language.dialects import POSTGRES
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.sync_async import run_now
 
 RULES = [SqlRule(service="shop", regions=["us"])]

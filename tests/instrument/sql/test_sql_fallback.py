@@ -34,6 +34,7 @@ from support.slow_primary import hurry
 from support.spans import SERVER, traced
 from support.waiting import until_sync
 
+from rendezvous_raft.base.proofs import sql_replication
 from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.context.handling import Priority
 from rendezvous_raft.instrument.request.incoming import new_request
@@ -45,7 +46,6 @@ from rendezvous_raft.instrument.sql.fallback import slow_query_checks
 from rendezvous_raft.instrument.sql.language import catalog
 from rendezvous_raft.instrument.sql.pool import policy as pool_policy
 from rendezvous_raft.instrument.sql.pool import primary_connection, primary_pool, session_settings
-from rendezvous_raft.proofs import sql_replication
 from rendezvous_raft.tracking.reads import read_wait
 from rendezvous_raft.tracking.sync_async import run_now
 from rendezvous_raft.tracking.writes.write import recent_writes

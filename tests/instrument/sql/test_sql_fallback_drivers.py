@@ -18,9 +18,9 @@ from sql_rig import INSERT, MYSQL, POSTGRES, READ, ROWS, keep_idle_connections, 
 from sqlalchemy.ext.asyncio import create_async_engine
 from support.generated_rules import generated
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.reads.reader import Reader
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]

@@ -29,6 +29,7 @@ from support.slow_primary import hurry
 from support.waiting import until_sync
 
 from rendezvous_raft import RendezvousContext, current_context
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import serving
 from rendezvous_raft.context.deadline import note_timeout
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
@@ -38,7 +39,6 @@ from rendezvous_raft.propagation import context_headers, signatures, update_cont
 from rendezvous_raft.propagation.calls import CallDetails, IncomingCall
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.propagation.edge import http_headers
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import primary_liveness
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.writes.write import recent_writes

@@ -7,10 +7,10 @@ from sql_rig import BOTH, BUMP, DRIVERS, INSERT, MYSQL, READ, Proxy, is_held, us
 from support.waiting import until_sync
 
 from rendezvous_raft import current_context
+from rendezvous_raft.base.proofs.names import writer_of
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import confirm_writes, failed_markers
 from rendezvous_raft.instrument.request.incoming import new_request
-from rendezvous_raft.proofs.names import writer_of
 from rendezvous_raft.shims.tracking import WriteTracker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]

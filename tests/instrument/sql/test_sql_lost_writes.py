@@ -15,6 +15,7 @@ from support.generated_rules import Costs
 from support.waiting import until_sync
 
 from rendezvous_raft import RendezvousContext, current_context, use_context
+from rendezvous_raft.base.settings.servers import Server
 from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import suppress
@@ -22,7 +23,6 @@ from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sqlalchemy import _SqlAlchemyLink
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
 from rendezvous_raft.monitor.primaries import connected
-from rendezvous_raft.settings.servers import Server
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.reads import lost_writes, stuck_replicas
 from rendezvous_raft.tracking.writes.write import recent_writes

@@ -37,6 +37,8 @@ from support.process_state import replace_constant
 from support.waiting import until_sync
 from test_private_names import remove
 
+from rendezvous_raft.base.proofs import sql_replication
+from rendezvous_raft.base.system import once
 from rendezvous_raft.instrument import checkpoint, fresh
 from rendezvous_raft.instrument.sql import checkpoint_writer
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
@@ -44,8 +46,6 @@ from rendezvous_raft.instrument.sql.adapters.pymysql import PymysqlLink
 from rendezvous_raft.instrument.sql.fallback import read as fallback_read
 from rendezvous_raft.instrument.sql.language import catalog
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
-from rendezvous_raft.proofs import sql_replication
-from rendezvous_raft.system import once
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.read_source import NoCheckpoint
 

@@ -13,10 +13,10 @@ from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, Servers, is_held, long, usin
 from support.generated_rules import Costs
 from support.waiting import until_sync
 
+from rendezvous_raft.base.proofs.sql_replication import StandbyProof
+from rendezvous_raft.base.proofs.wal_positions import LISTED_MAX
 from rendezvous_raft.instrument import fresh, suppress
 from rendezvous_raft.instrument.sql import checkpoint_writer
-from rendezvous_raft.proofs.sql_replication import StandbyProof
-from rendezvous_raft.proofs.wal_positions import LISTED_MAX
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -7,9 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from rendezvous_raft import InvalidArgument
-from rendezvous_raft.instrument.sql import SqlRule
-from rendezvous_raft.instrument.sql.connection import known_primaries
-from rendezvous_raft.proofs.sql_replication import (
+from rendezvous_raft.base.proofs.sql_replication import (
     PROOF_S,
     SHARED_S,
     NotItsPrimary,
@@ -17,6 +15,8 @@ from rendezvous_raft.proofs.sql_replication import (
     StandbyProof,
     is_filtered,
 )
+from rendezvous_raft.instrument.sql import SqlRule
+from rendezvous_raft.instrument.sql.connection import known_primaries
 
 
 def at(lsn, **others):

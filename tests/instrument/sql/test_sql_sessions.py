@@ -16,12 +16,12 @@ from sqlalchemy.orm import DeclarativeBase, Session
 from support.waiting import until_sync
 
 from rendezvous_raft import RendezvousContext, current_context, use_context
+from rendezvous_raft.base.system import once
 from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import checkpoint_async
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.shims.sql import AsyncSqlShim, SqlShim
-from rendezvous_raft.system import once
 from rendezvous_raft.tracking.writes.write import recent_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -18,8 +18,8 @@ import requests
 from support.browsers import PAGE_HEADERS
 from support.waiting import until_sync
 
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import parse_server
 
 AGENTS = Path(sys.prefix) / "agents"
 SETTINGS = """

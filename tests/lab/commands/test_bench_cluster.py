@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from support.command_line import Invoke
 
-from rendezvous_raft.admin.load import Tally
-from rendezvous_raft.admin.scaling.ceilings import Ceilings
-from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.lab import capacity, ceilings, path, per_core, quotas
+from rendezvous_raft.operations.admin.load import Tally
+from rendezvous_raft.operations.admin.scaling.ceilings import Ceilings
+from rendezvous_raft.operations.cli.session import ExitCode
 
 Bench = Callable[[str], dict[str, Any]]
 HAS_ETCD = bool(shutil.which("etcd"))

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from support.command_line import Invoke
 
-from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.lab.channels import CHANNELS
 from rendezvous_raft.lab.commands import bench as bench_command
 from rendezvous_raft.lab.post_notification import BenchmarkSettings, CombinationReport, Fault
 from rendezvous_raft.lab.traces import PostTrace, RunReport, summarize
 from rendezvous_raft.lab.trial import LINKED_DATASTORES, Mode, Progress
+from rendezvous_raft.operations.cli.session import ExitCode
 
 BENCH = "bench post-notification"
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from support.command_line import Invoke
 
-from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.lab.commands import demo as demo_command
 from rendezvous_raft.lab.commands.trials import ProgressBar
 from rendezvous_raft.lab.demo_report import DemoReport, DemoSettings
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.traces import PostTrace, RunReport, summarize
 from rendezvous_raft.lab.trial import Progress
+from rendezvous_raft.operations.cli.session import ExitCode
 
 PNG = b"\x89PNG\r\n"
 Perform = Callable[..., None]

@@ -14,9 +14,9 @@ from chaos.judging.ledger import Ledger
 from chaos.judging.waits import Answers
 from chaos.workloads import load
 from rendezvous_raft import AsyncClient
-from rendezvous_raft.core.runs import Run
-from rendezvous_raft.node.wait_groups import WaitGroups
-from rendezvous_raft.settings.node import NodeConfig
+from rendezvous_raft.base.settings.node import NodeConfig
+from rendezvous_raft.cluster.core.runs import Run
+from rendezvous_raft.cluster.node.wait_groups import WaitGroups
 
 pytestmark = pytest.mark.slow
 

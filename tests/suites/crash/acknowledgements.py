@@ -14,9 +14,9 @@ from pathlib import Path
 
 from syscall_trace import Call, calls
 
-from rendezvous_raft.replication.raft.links.messages import FrameReader
-from rendezvous_raft.replication.raft.log.blocks import unpack_block
-from rendezvous_raft.replication.raft.log.segments import FRAME_BYTES, Kind
+from rendezvous_raft.cluster.replication.raft.links.messages import FrameReader
+from rendezvous_raft.cluster.replication.raft.log.blocks import unpack_block
+from rendezvous_raft.cluster.replication.raft.log.segments import FRAME_BYTES, Kind
 
 TRACED = ("pwrite64", "fdatasync", "fsync", "rename", "write", "writev", "sendmsg", "sendto")
 STRING_BYTES = 20_000

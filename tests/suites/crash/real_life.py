@@ -18,7 +18,7 @@ from typing import Any
 from chaos.crash_points.lives import Life, LogView, Model, Term, open_log
 from chaos.crash_points.memory_files import MemoryFiles
 from chaos.crash_points.workload import WORKLOAD
-from rendezvous_raft.replication.raft.log.files import FileLayer, RealFiles
+from rendezvous_raft.cluster.replication.raft.log.files import FileLayer, RealFiles
 
 PHASES = tuple(
     phase for phase in WORKLOAD if phase.name in {"write", "fall behind", "lose elections"}

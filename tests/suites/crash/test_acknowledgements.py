@@ -34,17 +34,17 @@ SLOW_DISK = "inject=fdatasync:delay_enter=20ms"
 """A quick disk often ends its fdatasync before a careless node answers, which hides the fault."""
 
 CARELESS_OUTBOX = """
-from rendezvous_raft.replication.raft.links.outbox import Outbox
+from rendezvous_raft.cluster.replication.raft.links.outbox import Outbox
 Outbox.send = lambda self, node, message: self._deliver(node, message)
 """
 """The outbox sends messages at once, without waiting for the disk."""
 CARELESS_LEADER = """
-from rendezvous_raft.replication.raft.rules.journal import Journal
+from rendezvous_raft.cluster.replication.raft.rules.journal import Journal
 Journal.durable_index = lambda self: self.last_index()
 """
 """The leader counts itself for entries that are only written."""
 RUN = """
-from rendezvous_raft.cli.app import main
+from rendezvous_raft.operations.cli.app import main
 main()
 """
 

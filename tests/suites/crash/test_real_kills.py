@@ -23,9 +23,9 @@ from real_life import run_phases
 from chaos.crash_points.lives import Life, Model, seeded_rng
 from chaos.crash_points.memory_files import MemoryFiles
 from chaos.crash_points.workload import exercise
-from rendezvous_raft.replication.raft.log.files import RealFiles
-from rendezvous_raft.replication.raft.tools.verify import verify_directory
-from rendezvous_raft.replication.store import STORE
+from rendezvous_raft.cluster.replication.raft.log.files import RealFiles
+from rendezvous_raft.cluster.replication.raft.tools.verify import verify_directory
+from rendezvous_raft.cluster.replication.store import STORE
 
 pytestmark = pytest.mark.slow
 

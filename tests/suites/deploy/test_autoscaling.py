@@ -14,13 +14,13 @@ from observed_cluster import prometheus
 from test_dashboards import has_data, panels
 
 from rendezvous_raft import AsyncClient
-from rendezvous_raft.admin.scaling.providers import LocalProvider
-from rendezvous_raft.cli.app import app
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.devcluster.cluster import MONITOR, ClusterSettings, DevCluster, StoreSettings
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.shards import running_gateway
 from rendezvous_raft.devcluster.topology import free_ports
+from rendezvous_raft.operations.admin.scaling.providers import LocalProvider
+from rendezvous_raft.operations.cli.app import app
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -12,7 +12,7 @@ import pytest
 import yaml
 from observed_cluster import ROOT, Prometheus, observed_cluster
 
-from rendezvous_raft.observability.metrics import MetricsRegistry, ReplicaMetrics
+from rendezvous_raft.base.observability.metrics import MetricsRegistry, ReplicaMetrics
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 

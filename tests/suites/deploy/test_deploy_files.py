@@ -7,7 +7,7 @@ import tomllib
 from datetime import timedelta
 from pathlib import Path
 
-from rendezvous_raft.settings.node import load_node_config
+from rendezvous_raft.base.settings.node import load_node_config
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"

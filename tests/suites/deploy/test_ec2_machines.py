@@ -31,8 +31,8 @@ from deploy.aws.cluster import read_cluster
 from deploy.aws.credentials import certificates, settle_authorization
 from deploy.aws.simulation import SimulatedAws
 from rendezvous_raft import Client
-from rendezvous_raft.admin.machines import TLS
 from rendezvous_raft.errors import PermissionDenied
+from rendezvous_raft.operations.admin.machines import TLS
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole

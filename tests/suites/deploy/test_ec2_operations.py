@@ -24,8 +24,8 @@ from deploy.aws import creation, credentials, dashboards, machines
 from deploy.aws.account import Account
 from deploy.aws.calls import NotReady
 from deploy.aws.cluster import Cluster, read_cluster
-from rendezvous_raft.settings.node import NodeConfig
-from rendezvous_raft.settings.toml import to_toml
+from rendezvous_raft.base.settings.node import NodeConfig
+from rendezvous_raft.base.settings.toml import to_toml
 from rendezvous_raft.tls.identity import identify
 
 pytestmark = pytest.mark.slow

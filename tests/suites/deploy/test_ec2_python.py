@@ -15,7 +15,7 @@ from deploy.aws import creation
 from deploy.aws.account import Account
 from deploy.aws.cluster import read_cluster
 from deploy.aws.simulation import SimulatedMachine
-from rendezvous_raft.admin import machines
+from rendezvous_raft.operations.admin import machines
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 

@@ -20,10 +20,10 @@ import requests
 import yaml
 from click.testing import CliRunner
 
-from rendezvous_raft.cli.app import app
+from rendezvous_raft.base.settings.node import load_node_config
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.monitor.settings import load_monitor_config
-from rendezvous_raft.settings.node import load_node_config
+from rendezvous_raft.operations.cli.app import app
 from rendezvous_raft.tls.authority import Authority
 from rendezvous_raft.tls.identity import ClientRole, role_uri
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-from rendezvous_raft.admin.creation import installed_wheel
+from rendezvous_raft.operations.admin.creation import installed_wheel
 
 pytestmark = pytest.mark.slow
 
@@ -100,12 +100,12 @@ def test_the_check_notices_a_wrong_citation(site, text, is_right):
 
 MESSAGES = """
 import logging, sys
-from rendezvous_raft.admin.findings import Finding
-from rendezvous_raft.cli.app import app
-from rendezvous_raft.cli.session import Session, print_error
+from rendezvous_raft.operations.admin.findings import Finding
+from rendezvous_raft.operations.cli.app import app
+from rendezvous_raft.operations.cli.session import Session, print_error
 from rendezvous_raft.instrument.request.holds import NEEDS_CLUSTER
-from rendezvous_raft.observability import logs
-from rendezvous_raft.system import Logger
+from rendezvous_raft.base.observability import logs
+from rendezvous_raft.base.system import Logger
 
 sys.stderr = sys.stdout
 logging.basicConfig(format="%(message)s")

@@ -101,7 +101,7 @@ def test_two_builds_are_equal_and_have_only_what_was_committed(
     source, wheel = sorted(build_packages(checkout, tmp_path), key=lambda file: file.suffix)
     assert wheel.name == f"rendezvous_raft-{VERSION}-py3-none-any.whl"
     with zipfile.ZipFile(wheel) as packed:
-        for file in (ROOT / "rendezvous_raft/server/console/static").iterdir():
+        for file in (ROOT / "rendezvous_raft/cluster/server/console/static").iterdir():
             assert file.relative_to(ROOT).as_posix() in packed.namelist()
     with tarfile.open(source) as archive:
         names = archive.getnames()

@@ -24,12 +24,12 @@ from click.testing import CliRunner
 from support.waiting import until
 
 from rendezvous_raft import errors
-from rendezvous_raft.cli.app import app
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.descriptions import ClusterDescription
 from rendezvous_raft.devcluster.cluster import node_command
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.topology import DevNode, free_ports
+from rendezvous_raft.operations.cli.app import app
 from rendezvous_raft.types import Role, Standing
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]

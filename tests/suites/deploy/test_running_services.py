@@ -17,18 +17,18 @@ from aiohttp import web
 from click.testing import CliRunner
 from structlog.testing import capture_logs
 
-from rendezvous_raft.admin import readiness
-from rendezvous_raft.cli.app import app
+from rendezvous_raft.base.observability.status_port import serving
+from rendezvous_raft.base.settings.addresses import Address
+from rendezvous_raft.base.settings.node import NodeConfig
+from rendezvous_raft.base.system.host_names import HostNames
+from rendezvous_raft.cluster.server import main
+from rendezvous_raft.cluster.server.gateway.process import Gateway
+from rendezvous_raft.cluster.server.gateway.settings import GatewayConfig
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.monitor.ports import ProbeError
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
-from rendezvous_raft.observability.status_port import serving
-from rendezvous_raft.server import main
-from rendezvous_raft.server.gateway.process import Gateway
-from rendezvous_raft.server.gateway.settings import GatewayConfig
-from rendezvous_raft.settings.addresses import Address
-from rendezvous_raft.settings.node import NodeConfig
-from rendezvous_raft.system.host_names import HostNames
+from rendezvous_raft.operations.admin import readiness
+from rendezvous_raft.operations.cli.app import app
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 
 pytestmark = [
@@ -129,7 +129,7 @@ def test_a_scaler_outlives_sighup(tmp_path):
 def test_a_closed_terminal_stops_a_service_except_under_nohup(before, result):
     program = f"""
 import asyncio, os, signal
-from rendezvous_raft.system.signals import on_hangup, on_signals
+from rendezvous_raft.base.system.signals import on_hangup, on_signals
 async def main():
     window, terminal = os.openpty()
     os.dup2(terminal, 0)
@@ -190,7 +190,7 @@ def debian(monkeypatch):
         return real({"own": "127.0.1.1"}.get(host, host), *arguments, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    monkeypatch.setattr("rendezvous_raft.system.host_names.ANSWER_S", 60)
+    monkeypatch.setattr("rendezvous_raft.base.system.host_names.ANSWER_S", 60)
 
 
 async def check_member(own: str, peer: str) -> list[str]:

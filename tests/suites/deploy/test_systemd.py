@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from rendezvous_raft.base.observability.systemd import SystemdNotifier
 from rendezvous_raft.devcluster.topology import free_ports
-from rendezvous_raft.observability.systemd import SystemdNotifier
 
 UNITS = Path(__file__).resolve().parents[3] / "deploy" / "systemd"
 SECONDS = 90.0

@@ -26,9 +26,9 @@ from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2 import (
     RegisterBranchRequest,
     WaitRequestRequest,
 )
+from rendezvous_raft.cluster.server.api.failures import trailers_of
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, NodeChange
 from rendezvous_raft.errors import Overloaded
-from rendezvous_raft.server.api.failures import trailers_of
 
 pytestmark = [
     pytest.mark.slow,

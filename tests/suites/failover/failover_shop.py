@@ -28,9 +28,9 @@ import redis
 import redis.asyncio
 import sqlalchemy
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.instrument import fresh, suppress
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.reads import read_limits
 

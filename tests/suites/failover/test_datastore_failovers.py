@@ -20,9 +20,9 @@ from failover_groups import GaleraGroup, MultiPrimaryGroup, PatroniGroup, Proces
 from support.command_line import invoke
 from support.waiting import until_sync
 
-from rendezvous_raft.admin.rehearsal import report
 from rendezvous_raft.instrument.warnings import unsupported_libraries
 from rendezvous_raft.monitor.primaries import DATABASES
+from rendezvous_raft.operations.admin.rehearsal import report
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -22,8 +22,6 @@ import redis
 from support.command_line import invoke
 from support.waiting import until_sync
 
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument import fresh, suppress
@@ -33,6 +31,8 @@ from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrument
 from rendezvous_raft.monitor.checkpoints import CheckpointWriter
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
 from rendezvous_raft.monitor.settings import WatchConfig
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import parse_server
 from rendezvous_raft.tracking.writes.write import recent_writes
 
 OLD, NEW = "eu", "us"

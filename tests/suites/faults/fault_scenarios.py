@@ -21,8 +21,6 @@ from fault_applications import APPLICATIONS
 from fault_proxy import LOOPBACK, STALL, Proxies, pause_until
 from werkzeug.serving import make_server
 
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.instrument import fresh, suppress
@@ -33,6 +31,8 @@ from rendezvous_raft.monitor import prober
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.sdk import SdkMetadataService
 from rendezvous_raft.monitor.settings import WatchConfig
+from rendezvous_raft.operations.admin.rules import plan_rules
+from rendezvous_raft.operations.admin.servers import parse_server
 from rendezvous_raft.testing import TestServer
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.reads.reader import moved_reads

@@ -17,8 +17,8 @@ from rendezvous_raft.devcluster.topology import DevNode
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 BROKEN_NODE = """
-from rendezvous_raft.cli.app import main
-from rendezvous_raft.node.conditions import Condition
+from rendezvous_raft.operations.cli.app import main
+from rendezvous_raft.cluster.node.conditions import Condition
 
 Condition._is_released = lambda condition, branch: not branch.regions
 main()

@@ -30,13 +30,13 @@ from support.cluster import activate_commands, start_server
 from support.patient_nodes import patient_node
 from support.waiting import until
 
-from rendezvous_raft.cli.app import app
+from rendezvous_raft.base.settings.node import NodeConfig
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.node_process import fetch_status
-from rendezvous_raft.settings.node import NodeConfig
+from rendezvous_raft.operations.cli.app import app
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole

@@ -18,8 +18,6 @@ from click.testing import CliRunner
 from support.waiting import until
 
 from rendezvous_raft import AsyncClient
-from rendezvous_raft.admin.bundle import FILES
-from rendezvous_raft.cli.app import app
 from rendezvous_raft.devcluster.cluster import (
     ClusterSettings,
     DevCluster,
@@ -29,6 +27,8 @@ from rendezvous_raft.devcluster.cluster import (
 from rendezvous_raft.devcluster.node_process import NodeProcess, fetch_page
 from rendezvous_raft.devcluster.store import DevStore
 from rendezvous_raft.devcluster.topology import free_ports, monitor_toml
+from rendezvous_raft.operations.admin.bundle import FILES
+from rendezvous_raft.operations.cli.app import app
 from rendezvous_raft.tls.identity import ClientRole
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]

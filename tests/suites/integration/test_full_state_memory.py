@@ -19,22 +19,27 @@ import pytest
 from support import builders
 
 from rendezvous_raft import AsyncClient
-from rendezvous_raft.admin.data_directory import DataDirectory
-from rendezvous_raft.core.commands import ActivateVersion, Close, CloseBranches, RegisterBranches
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.memory import HASH_BYTES, ID_BYTES, Page
+from rendezvous_raft.base.settings.node import NodeConfig
+from rendezvous_raft.cluster.core.commands import (
+    ActivateVersion,
+    Close,
+    CloseBranches,
+    RegisterBranches,
+)
+from rendezvous_raft.cluster.core.machine import StateMachine
+from rendezvous_raft.cluster.core.memory import HASH_BYTES, ID_BYTES, Page
+from rendezvous_raft.cluster.node.fullness import NEARLY_FULL
+from rendezvous_raft.cluster.node.system import RandomIds
+from rendezvous_raft.cluster.replication.backup import back_up
+from rendezvous_raft.cluster.replication.raft.log.snapshots import SnapshotFrame
+from rendezvous_raft.cluster.replication.raft.snapshot_transfer import SnapshotPolicy
+from rendezvous_raft.cluster.replication.store import STORE
+from rendezvous_raft.cluster.server.process.memory import STATE_SHARE
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.lab.local_cluster import metrics_of, total
-from rendezvous_raft.node.fullness import NEARLY_FULL
-from rendezvous_raft.node.system import RandomIds
+from rendezvous_raft.operations.admin.data_directory import DataDirectory
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import Membership
-from rendezvous_raft.replication.backup import back_up
-from rendezvous_raft.replication.raft.log.snapshots import SnapshotFrame
-from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
-from rendezvous_raft.replication.store import STORE
-from rendezvous_raft.server.process.memory import STATE_SHARE
-from rendezvous_raft.settings.node import NodeConfig
 
 pytestmark = [
     pytest.mark.long(reason="takes minutes of CPU time, and 3 GB of memory"),

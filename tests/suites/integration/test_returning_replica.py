@@ -14,6 +14,7 @@ from support.ordinary_stores import MongoDbStore, MysqlStore, PostgresStore, Red
 from support.waiting import until
 
 from rendezvous_raft import AsyncClient, RendezvousError
+from rendezvous_raft.base.settings.node import NodeConfig
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.monitor.custom import FunctionProbe
 from rendezvous_raft.monitor.monitor import Monitor
@@ -21,7 +22,6 @@ from rendezvous_raft.monitor.ports import OrderedProbe, Selection
 from rendezvous_raft.monitor.sdk import SdkMetadataService
 from rendezvous_raft.monitor.settings import WatchConfig
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.settings.node import NodeConfig
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from rendezvous_raft.cluster.replication.raft.links.messages import split_address
 from rendezvous_raft.devcluster.cluster import MONITOR, ClusterSettings, DevCluster, StoreSettings
-from rendezvous_raft.replication.raft.links.messages import split_address
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from outcome_crowds import CROWD_WORK
 from outcome_servers import ANSWER_S, Incident
 from outcome_work import RARE_WORK, UNNAMED_WORK, WORK
 
+from rendezvous_raft.base.proofs.lost_writes import Relation
 from rendezvous_raft.errors import UnknownName
-from rendezvous_raft.proofs.lost_writes import Relation
 from rendezvous_raft.tracking.read_source import AbsenceReason, MissingTable
 
 END_S = 100

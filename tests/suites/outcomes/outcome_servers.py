@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 
 from chaos.benches.virtual_time import BEGIN_S, advance, now_s
+from rendezvous_raft.base.proofs.lost_writes import Relation
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client.checks import wait_margin_s
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import DeadlineExceeded, Unavailable
-from rendezvous_raft.proofs.lost_writes import Relation
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.read_source import AbsenceReason, NoCheckpoint
 from rendezvous_raft.types import Verdict
 

@@ -27,8 +27,8 @@ import redis
 import rq
 from sqlalchemy import QueuePool
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.client import evidence
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.reads import read_wait, stuck_replicas
 

@@ -14,8 +14,8 @@ from outcome_spans import API
 from outcome_work import RARE_WORK, UNNAMED_WORK, WORK
 
 from chaos.benches.virtual_time import advance, run_virtual
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import late, workload
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.checkpoints.checkpoint_queue import CheckpointQueue
 from rendezvous_raft.tracking.reads import read_wait
 

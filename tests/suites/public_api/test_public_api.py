@@ -185,8 +185,8 @@ def test_the_clients_load_only_what_they_need() -> None:
     assert "grpc" in loaded
     assert not loaded & HEAVY
     package = {name for name in loaded if name.startswith("rendezvous_raft.")}
-    assert {name.split(".")[1] for name in package} == {
-        "_proto", "client", "context", "errors", "protocol", "system", "types",
+    assert {name.replace(".base.", ".").split(".")[1] for name in package} == {
+        "_proto", "base", "client", "context", "errors", "protocol", "system", "types",
     }  # fmt: skip
 
 

@@ -15,9 +15,9 @@ from reader_kinds import FRESH, NODE_WAITS, NONE, OWN_WRITES, SERVICES, WAITS, a
 from reader_site import PATIENCE_S, SERVICE, Site
 from support.waiting import WaitedInVain, until_sync
 
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import CONTEXT_HEADER
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.system import clock
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("readers")]
 

@@ -22,10 +22,10 @@ from support.waiting import until_sync
 from versions import HERE, Node, application, leaves, releases_with, unpack
 
 from rendezvous_raft import Client, RendezvousContext, RequestExpired, Status, use_context
+from rendezvous_raft.cluster.replication.codec import COMMAND_VERSION
 from rendezvous_raft.context import CONTEXT_HEADER
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.propagation.signatures import are_signed
-from rendezvous_raft.replication.codec import COMMAND_VERSION
 from scripts.checks.check_releases import RELEASES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -12,11 +12,11 @@ import pytest
 from support.crowds import AT_MS, Crowds
 from support.released import CURRENT
 
-from rendezvous_raft.core import commands, snapshot
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.runs import Run
-from rendezvous_raft.replication.codec import encode_command
-from rendezvous_raft.replication.store import STORE
+from rendezvous_raft.cluster.core import commands, snapshot
+from rendezvous_raft.cluster.core.machine import StateMachine
+from rendezvous_raft.cluster.core.runs import Run
+from rendezvous_raft.cluster.replication.codec import encode_command
+from rendezvous_raft.cluster.replication.store import STORE
 from scripts.checks.check_releases import PREVIOUS
 
 pytestmark = pytest.mark.slow
@@ -24,9 +24,9 @@ pytestmark = pytest.mark.slow
 REPLAY = """
 import json, sys
 import msgpack
-from rendezvous_raft.core import snapshot
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.replication.codec import decode_command
+from rendezvous_raft.cluster.core import snapshot
+from rendezvous_raft.cluster.core.machine import StateMachine
+from rendezvous_raft.cluster.replication.codec import decode_command
 
 found = []
 for log, rows in msgpack.unpackb(open(sys.argv[1], "rb").read()):

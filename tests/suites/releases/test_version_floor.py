@@ -13,12 +13,12 @@ from support.waiting import until_sync
 from versions import Node, free_address
 
 from rendezvous_raft import Client
-from rendezvous_raft.admin.health import check_health
-from rendezvous_raft.admin.target import Target
+from rendezvous_raft.cluster.replication.codec import COMMAND_VERSION
+from rendezvous_raft.cluster.replication.store import STORE
 from rendezvous_raft.errors import RequestExpired
+from rendezvous_raft.operations.admin.health import check_health
+from rendezvous_raft.operations.admin.target import Target
 from rendezvous_raft.protocol.compatibility import PREVIOUS_RELEASE, RELEASE
-from rendezvous_raft.replication.codec import COMMAND_VERSION
-from rendezvous_raft.replication.store import STORE
 from scripts.checks.check_releases import PREVIOUS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -19,9 +19,9 @@ from chaos.benches.agreed_log import AgreedLog
 from chaos.semantics.model import Lease, Member, Model
 from chaos.semantics.parts import parts
 from chaos.semantics.reference import REMEMBERED, Reference
-from rendezvous_raft.core import commands as c
-from rendezvous_raft.core import snapshot
-from rendezvous_raft.core.results import Applied
+from rendezvous_raft.cluster.core import commands as c
+from rendezvous_raft.cluster.core import snapshot
+from rendezvous_raft.cluster.core.results import Applied
 
 BECOMES = "a call becomes the command that it describes"
 

@@ -22,9 +22,9 @@ from world import World
 
 from chaos.semantics.model import Model
 from chaos.semantics.reference import differences
-from rendezvous_raft.core import commands as c
-from rendezvous_raft.core import snapshot
-from rendezvous_raft.core.model import State
+from rendezvous_raft.cluster.core import commands as c
+from rendezvous_raft.cluster.core import snapshot
+from rendezvous_raft.cluster.core.model import State
 
 GRACE_S = 0.2
 """Deadlines of proposals are checked ten times a second."""

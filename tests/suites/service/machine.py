@@ -37,8 +37,8 @@ from script import Script
 from support.line_machine import LineMachine
 
 from chaos.semantics.model import Branch, Lease, Model, Scope
-from rendezvous_raft.replication.codec import COMMAND_VERSION
-from rendezvous_raft.replication.store import STORE
+from rendezvous_raft.cluster.replication.codec import COMMAND_VERSION
+from rendezvous_raft.cluster.replication.store import STORE
 
 T = TypeVar("T")
 

@@ -22,15 +22,15 @@ from support.execute_stream import Stream
 from chaos.benches.agreed_log import AgreedLog, LogReplicator
 from chaos.benches.fake_clock import WALL_BEGIN_MS
 from chaos.simulation.loop import ProcessLoop
-from rendezvous_raft.core import commands as c
-from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.ports import IdSource
-from rendezvous_raft.observability.metrics import MetricsRegistry, ServerMetrics
+from rendezvous_raft.base.observability.metrics import MetricsRegistry, ServerMetrics
+from rendezvous_raft.cluster.core import commands as c
+from rendezvous_raft.cluster.node.node import Node
+from rendezvous_raft.cluster.node.ports import IdSource
+from rendezvous_raft.cluster.server.api import metadata_service
+from rendezvous_raft.cluster.server.api.drain import DrainSignal
+from rendezvous_raft.cluster.server.api.failures import FailureReporter
+from rendezvous_raft.cluster.server.api.rpcs import RpcHandlers
 from rendezvous_raft.protocol.limits import NodeLimits
-from rendezvous_raft.server.api import metadata_service
-from rendezvous_raft.server.api.drain import DrainSignal
-from rendezvous_raft.server.api.failures import FailureReporter
-from rendezvous_raft.server.api.rpcs import RpcHandlers
 
 NODES = {"n1": "eu", "n2": "us", "n3": "ap"}
 """The nodes with their regions."""

@@ -13,24 +13,24 @@ from typing import Any
 import pytest
 
 from rendezvous_raft import errors
-from rendezvous_raft.core import batches
-from rendezvous_raft.core.commands import Pulse, RegisterBranches
-from rendezvous_raft.core.events import WaitLeaseEnded, WaitLeaseRenewed
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.memory import Answers
-from rendezvous_raft.core.results import BranchesRegistered, CloseOutcome
-from rendezvous_raft.node import absence, parked_waits
-from rendezvous_raft.node.admission import Admission
-from rendezvous_raft.node.closes import Closes
-from rendezvous_raft.node.conditions import Condition, EarlyReleases, Wakes
-from rendezvous_raft.node.expiry import Expiry
-from rendezvous_raft.node.fan_out import FanOut
-from rendezvous_raft.node.leases import Lease, LeaseKeeper
-from rendezvous_raft.node.parked_waits import ParkedWaits
-from rendezvous_raft.node.subscriptions import Subscriptions
-from rendezvous_raft.node.writes import Write
-from rendezvous_raft.replication.group_commit import GroupCommit
-from rendezvous_raft.server.api.series import Series
+from rendezvous_raft.cluster.core import batches
+from rendezvous_raft.cluster.core.commands import Pulse, RegisterBranches
+from rendezvous_raft.cluster.core.events import WaitLeaseEnded, WaitLeaseRenewed
+from rendezvous_raft.cluster.core.machine import StateMachine
+from rendezvous_raft.cluster.core.memory import Answers
+from rendezvous_raft.cluster.core.results import BranchesRegistered, CloseOutcome
+from rendezvous_raft.cluster.node import absence, parked_waits
+from rendezvous_raft.cluster.node.admission import Admission
+from rendezvous_raft.cluster.node.closes import Closes
+from rendezvous_raft.cluster.node.conditions import Condition, EarlyReleases, Wakes
+from rendezvous_raft.cluster.node.expiry import Expiry
+from rendezvous_raft.cluster.node.fan_out import FanOut
+from rendezvous_raft.cluster.node.leases import Lease, LeaseKeeper
+from rendezvous_raft.cluster.node.parked_waits import ParkedWaits
+from rendezvous_raft.cluster.node.subscriptions import Subscriptions
+from rendezvous_raft.cluster.node.writes import Write
+from rendezvous_raft.cluster.replication.group_commit import GroupCommit
+from rendezvous_raft.cluster.server.api.series import Series
 from rendezvous_raft.types import Consistency
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -148,7 +148,7 @@ def repeating_a_registration_is_activity(patch: pytest.MonkeyPatch) -> None:
 
 def other_content_is_taken_for_the_same(patch: pytest.MonkeyPatch) -> None:
     """Answers `already_existed` to the same id with other content (G2.1)."""
-    from rendezvous_raft.core.model import Branch
+    from rendezvous_raft.cluster.core.model import Branch
 
     patch.setattr(Branch, "has_content_of", lambda self, new: True)
 

@@ -15,7 +15,7 @@ from machine import Service
 from planted_faults import PLANTS, Plant, branches_wake_no_wait
 from support.line_machine import TITLE, lines_of, replay, run
 
-from rendezvous_raft.replication.codec import COMMAND_VERSION
+from rendezvous_raft.cluster.replication.codec import COMMAND_VERSION
 
 SETTINGS = hypothesis.settings(max_examples=120, stateful_step_count=50, database=None)
 

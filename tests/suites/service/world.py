@@ -26,8 +26,8 @@ from chaos.simulation.loop import ProcessLoop
 from chaos.simulation.scheduler import Scheduler
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client._errors import error_from_failure
-from rendezvous_raft.core import commands as c
-from rendezvous_raft.server.api.failures import status_of
+from rendezvous_raft.cluster.core import commands as c
+from rendezvous_raft.cluster.server.api.failures import status_of
 
 ELECTION_S = 1.0
 """How often leaders without a majority fall, and majorities without a leader elect one."""

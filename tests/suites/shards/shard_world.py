@@ -17,11 +17,11 @@ from chaos.benches.virtual_time import advance
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.shard_admin import ShardAdmin
-from rendezvous_raft.node.calls import Freshness, SubscriptionKey
+from rendezvous_raft.cluster.node.calls import Freshness, SubscriptionKey
+from rendezvous_raft.cluster.server.api import shard_service
+from rendezvous_raft.cluster.server.api.metadata_service import MetadataService
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import HOME, request_id_in
-from rendezvous_raft.server.api import shard_service
-from rendezvous_raft.server.api.metadata_service import MetadataService
 
 
 class Cluster(VirtualCluster):

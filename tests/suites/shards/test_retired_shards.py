@@ -12,9 +12,9 @@ from support.cluster import DAY, HOUR, MINUTE
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.core import hand_over, invariants, snapshot
-from rendezvous_raft.core.commands import AdoptPart, CloseBranches, RegisterRequest
-from rendezvous_raft.core.results import Reason
+from rendezvous_raft.cluster.core import hand_over, invariants, snapshot
+from rendezvous_raft.cluster.core.commands import AdoptPart, CloseBranches, RegisterRequest
+from rendezvous_raft.cluster.core.results import Reason
 from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX
 
 AGES = [0, 11 * MINUTE, 3 * HOUR, 5 * DAY]

@@ -23,7 +23,7 @@ from shard_world import World
 from support.cluster import HOUR, MINUTE
 
 from rendezvous_raft import errors
-from rendezvous_raft.core import hand_over
+from rendezvous_raft.cluster.core import hand_over
 from rendezvous_raft.protocol.shard_map import HOME, ShardMap, shard_of
 
 pytestmark = pytest.mark.slow

@@ -11,9 +11,9 @@ from chaos.simulation.host import Host
 from chaos.simulation.profile import Profile
 from chaos.simulation.workload import Write
 from chaos.simulation.world import World
-from rendezvous_raft.core.commands import Barrier
-from rendezvous_raft.replication.codec import encode_command
-from rendezvous_raft.replication.entries import encode_entry
+from rendezvous_raft.cluster.core.commands import Barrier
+from rendezvous_raft.cluster.replication.codec import encode_command
+from rendezvous_raft.cluster.replication.entries import encode_entry
 from rendezvous_raft.types import CommandId
 
 ELECTED_S = 2.0

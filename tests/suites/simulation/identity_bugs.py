@@ -16,18 +16,18 @@ from chaos.simulation import host
 from chaos.simulation.profile import Profile
 from chaos.simulation.two_histories import TwoHistories
 from chaos.simulation.world import World
-from rendezvous_raft.replication.raft.bootstrap import Bootstrap
-from rendezvous_raft.replication.raft.gatekeeper import Gatekeeper
-from rendezvous_raft.replication.raft.links.handshakes import Handshake
-from rendezvous_raft.replication.raft.local_membership import LocalMembership
-from rendezvous_raft.replication.raft.log.directory import BASE
-from rendezvous_raft.replication.raft.log.metadata import Epoch
-from rendezvous_raft.replication.raft.rules.journal import Journal
-from rendezvous_raft.replication.raft.rules.peer_directory import PeerDirectory
-from rendezvous_raft.replication.raft.rules.raft import Raft
-from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
-from rendezvous_raft.replication.raft.tools import new_cluster
-from rendezvous_raft.replication.raft.tools.new_cluster import NewCluster, SavedState
+from rendezvous_raft.cluster.replication.raft.bootstrap import Bootstrap
+from rendezvous_raft.cluster.replication.raft.gatekeeper import Gatekeeper
+from rendezvous_raft.cluster.replication.raft.links.handshakes import Handshake
+from rendezvous_raft.cluster.replication.raft.local_membership import LocalMembership
+from rendezvous_raft.cluster.replication.raft.log.directory import BASE
+from rendezvous_raft.cluster.replication.raft.log.metadata import Epoch
+from rendezvous_raft.cluster.replication.raft.rules.journal import Journal
+from rendezvous_raft.cluster.replication.raft.rules.peer_directory import PeerDirectory
+from rendezvous_raft.cluster.replication.raft.rules.raft import Raft
+from rendezvous_raft.cluster.replication.raft.snapshot_transfer import SnapshotPolicy
+from rendezvous_raft.cluster.replication.raft.tools import new_cluster
+from rendezvous_raft.cluster.replication.raft.tools.new_cluster import NewCluster, SavedState
 
 
 def accidents(kind: str, *, first_starts_s: float = 0.0) -> Kind:

@@ -14,12 +14,12 @@ from planted_bugs import Kind, Plant
 
 from chaos.simulation.profile import Profile
 from chaos.simulation.world import World
+from rendezvous_raft.cluster.replication.raft import member_changes
+from rendezvous_raft.cluster.replication.raft.engine import RaftReplicator
+from rendezvous_raft.cluster.replication.raft.rules.journal import Journal
+from rendezvous_raft.cluster.replication.raft.rules.raft import Raft
+from rendezvous_raft.cluster.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.protocol.membership import Membership
-from rendezvous_raft.replication.raft import member_changes
-from rendezvous_raft.replication.raft.engine import RaftReplicator
-from rendezvous_raft.replication.raft.rules.journal import Journal
-from rendezvous_raft.replication.raft.rules.raft import Raft
-from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.types import NodeName, Standing
 
 

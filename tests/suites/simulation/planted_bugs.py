@@ -18,31 +18,31 @@ from chaos.simulation.disk import DiskSpeed
 from chaos.simulation.profile import Profile, draw_profile
 from chaos.simulation.world import World
 from rendezvous_raft import errors
-from rendezvous_raft.core import snapshot
-from rendezvous_raft.core.model import Branch, State
-from rendezvous_raft.core.runs import Column
-from rendezvous_raft.node import closes, parked_waits
-from rendezvous_raft.node.early_releases import EarlyReleases
-from rendezvous_raft.node.groups import GroupKeeper
-from rendezvous_raft.node.subscriptions import Subscriber
-from rendezvous_raft.node.wait_groups import WaitGroups
+from rendezvous_raft.cluster.core import snapshot
+from rendezvous_raft.cluster.core.model import Branch, State
+from rendezvous_raft.cluster.core.runs import Column
+from rendezvous_raft.cluster.node import closes, parked_waits
+from rendezvous_raft.cluster.node.early_releases import EarlyReleases
+from rendezvous_raft.cluster.node.groups import GroupKeeper
+from rendezvous_raft.cluster.node.subscriptions import Subscriber
+from rendezvous_raft.cluster.node.wait_groups import WaitGroups
+from rendezvous_raft.cluster.replication import group_commit
+from rendezvous_raft.cluster.replication.codec import decode_entry
+from rendezvous_raft.cluster.replication.group_commit import GroupCommit
+from rendezvous_raft.cluster.replication.raft.links.outbox import Outbox
+from rendezvous_raft.cluster.replication.raft.log import directory
+from rendezvous_raft.cluster.replication.raft.log.durable_log import DurableLog
+from rendezvous_raft.cluster.replication.raft.log.metadata import MetadataFile
+from rendezvous_raft.cluster.replication.raft.log.recovery import read_log
+from rendezvous_raft.cluster.replication.raft.log.snapshots import SnapshotFile
+from rendezvous_raft.cluster.replication.raft.log.wal import Wal
+from rendezvous_raft.cluster.replication.raft.rules import raft
+from rendezvous_raft.cluster.replication.raft.rules.journal import Journal
+from rendezvous_raft.cluster.replication.raft.rules.progress import Progress
+from rendezvous_raft.cluster.replication.raft.rules.raft import Raft
+from rendezvous_raft.cluster.replication.raft.snapshot_transfer import SnapshotPolicy
+from rendezvous_raft.cluster.replication.replica import Replica
 from rendezvous_raft.protocol.limits import RaftTimers
-from rendezvous_raft.replication import group_commit
-from rendezvous_raft.replication.codec import decode_entry
-from rendezvous_raft.replication.group_commit import GroupCommit
-from rendezvous_raft.replication.raft.links.outbox import Outbox
-from rendezvous_raft.replication.raft.log import directory
-from rendezvous_raft.replication.raft.log.durable_log import DurableLog
-from rendezvous_raft.replication.raft.log.metadata import MetadataFile
-from rendezvous_raft.replication.raft.log.recovery import read_log
-from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile
-from rendezvous_raft.replication.raft.log.wal import Wal
-from rendezvous_raft.replication.raft.rules import raft
-from rendezvous_raft.replication.raft.rules.journal import Journal
-from rendezvous_raft.replication.raft.rules.progress import Progress
-from rendezvous_raft.replication.raft.rules.raft import Raft
-from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
-from rendezvous_raft.replication.replica import Replica
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
@@ -247,7 +247,7 @@ def snapshot_voids_what_the_log_holds(patch: pytest.MonkeyPatch) -> None:
 
 def snapshot_drops_the_log_too_early(patch: pytest.MonkeyPatch) -> None:
     """The log before a snapshot is deleted before the name of the snapshot is durable."""
-    from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile, SnapshotStore
+    from rendezvous_raft.cluster.replication.raft.log.snapshots import SnapshotFile, SnapshotStore
 
     def publish(self: Any, temporary: Path, index: int, term: int, size: int) -> SnapshotFile:
         path = self.directory / f"{index:020d}-{term:020d}.snapshot"

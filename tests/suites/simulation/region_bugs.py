@@ -16,10 +16,10 @@ from chaos.simulation.disk import DiskSpeed
 from chaos.simulation.failovers import Failover, Trouble
 from chaos.simulation.profile import Profile
 from chaos.simulation.world import World
-from rendezvous_raft.replication.raft.rules import raft
-from rendezvous_raft.replication.raft.rules.pre_votes import PreVotes
-from rendezvous_raft.replication.raft.rules.raft import Raft
-from rendezvous_raft.replication.raft.rules.timeouts import Timeouts
+from rendezvous_raft.cluster.replication.raft.rules import raft
+from rendezvous_raft.cluster.replication.raft.rules.pre_votes import PreVotes
+from rendezvous_raft.cluster.replication.raft.rules.raft import Raft
+from rendezvous_raft.cluster.replication.raft.rules.timeouts import Timeouts
 
 
 def the_read_index_is_the_commit_index(patch):

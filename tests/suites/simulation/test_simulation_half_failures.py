@@ -13,11 +13,11 @@ from chaos.simulation.disk import DiskSpeed
 from chaos.simulation.host import Host
 from chaos.simulation.two_histories import TwoHistories
 from chaos.simulation.world import World
+from rendezvous_raft.cluster.replication import store
+from rendezvous_raft.cluster.replication.raft.snapshot_transfer import SnapshotPolicy
+from rendezvous_raft.cluster.replication.raft.tools.verify import verify_directory
 from rendezvous_raft.protocol.consensus import ClusterStatus
 from rendezvous_raft.protocol.membership import AddMember
-from rendezvous_raft.replication import store
-from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
-from rendezvous_raft.replication.raft.tools.verify import verify_directory
 from rendezvous_raft.types import Standing
 
 OFTEN = SnapshotPolicy(check_interval_s=0.5)

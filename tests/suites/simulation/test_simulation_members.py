@@ -11,10 +11,10 @@ from membership_bugs import changes_come_before_the_term_has_begun
 from chaos.simulation.host import Host
 from chaos.simulation.profile import Profile
 from chaos.simulation.world import World
+from rendezvous_raft.cluster.server.api.health import _raft_detail
 from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.protocol.limits import RaftTimers
 from rendezvous_raft.protocol.membership import AddMember, MembershipChange, RemoveMember
-from rendezvous_raft.server.api.health import _raft_detail
 from rendezvous_raft.types import NodeName, Standing
 
 STEP_S = 0.0002

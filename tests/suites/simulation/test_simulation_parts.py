@@ -14,9 +14,9 @@ from chaos.simulation.disk import Disk, DiskSpeed
 from chaos.simulation.loop import ProcessLoop
 from chaos.simulation.network import Link, Network
 from chaos.simulation.scheduler import Scheduler
-from rendezvous_raft.replication.raft.log.metadata import Owner
-from rendezvous_raft.replication.raft.log.segments import LogDirectory
-from rendezvous_raft.replication.raft.log.wal import Wal
+from rendezvous_raft.cluster.replication.raft.log.metadata import Owner
+from rendezvous_raft.cluster.replication.raft.log.segments import LogDirectory
+from rendezvous_raft.cluster.replication.raft.log.wal import Wal
 
 DIRECTORY = Path("/n1")
 

@@ -190,7 +190,7 @@ def test_the_delay_doubles_after_each_failed_transfer() -> None:
 def test_the_delay_doubles_for_a_member_that_dies_whenever_it_leads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("rendezvous_raft.replication.raft.preferred_leader.PROVEN_S", 3.0)
+    monkeypatch.setattr("rendezvous_raft.cluster.replication.raft.preferred_leader.PROVEN_S", 3.0)
     with led_from_ap("eu") as (world, eu, _us, _ap):
         for delay_s, leads_s in ((2, 0.5), (4, 0.5), (8, 4.0), (2, 0.5)):
             assert delay_s < advance_until(world, lambda: eu.is_leader) < delay_s + 1.9

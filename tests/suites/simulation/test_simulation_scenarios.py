@@ -16,7 +16,7 @@ from planted_bugs import acks_of_earlier_terms_count, snapshot_voids_what_the_lo
 from chaos.simulation.host import Host
 from chaos.simulation.world import World
 from rendezvous_raft import errors
-from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
+from rendezvous_raft.cluster.replication.raft.snapshot_transfer import SnapshotPolicy
 
 UNKNOWN_ENTRY = b"\x93\xcc\x63\xc4\x01o\x01"
 """An entry of version 99: msgpack of [99, b"o", 1]."""

@@ -9,9 +9,12 @@ from collections.abc import Iterable, Iterator
 
 from rendezvous_raft.instrument.patching.private_names import PRIVATE_NAMES
 from tidy.code_rules import dotted, imported_names
-from tidy.tree import PACKAGE, Finding, Source, Tree
+from tidy.tree import GROUPS, PACKAGE, Finding, Source, Tree
 
-PARTS = "client", "context", "instrument", "propagation", "serverless.py", "shims", "tracking"
+PARTS = (
+    *("client", "base/sql_drivers.py", "context", "instrument", "propagation"),
+    *("serverless.py", "shims", "tracking"),
+)
 IN_APPLICATIONS = tuple(f"{PACKAGE}/{name}" for name in PARTS)
 LIFE_OF_THE_PROCESS = re.compile(
     r"threading\.(Thread|Timer)|_thread\.start_\w+|os\.register_at_fork|atexit\.\w+"
@@ -32,8 +35,8 @@ GUARDED_IN_PLACE = {
     f"{ADAPTERS}/sqlalchemy_engines.py": {"_proxied"},
     f"{PACKAGE}/shims/sql_django.py": {"_commit"},
     f"{PACKAGE}/shims/sql_sessions.py": {"_connections"},
-    f"{PACKAGE}/system/stream_polling.py": {"grpc._common"},
-    f"{PACKAGE}/system/tracing.py": {"_channel", "_interceptor"},
+    f"{PACKAGE}/base/system/stream_polling.py": {"grpc._common"},
+    f"{PACKAGE}/base/system/tracing.py": {"_channel", "_interceptor"},
 }
 """These files also work without these names."""
 
@@ -52,7 +55,7 @@ def process_life(tree: Tree) -> Iterator[Finding]:
 def listed_threads(tree: Tree) -> Iterator[Finding]:
     """The table in instrument/DESIGN.md lists each thread that starts in an application."""
     table = "".join(one.text for one in tree.sources if one.path == THREAD_TABLE)
-    for source in tree.python(*IN_APPLICATIONS, f"{PACKAGE}/system/process.py"):
+    for source in tree.python(*IN_APPLICATIONS, f"{PACKAGE}/base/system/process.py"):
         for name in re.findall(r'(?:start_thread|Scheduler)\(\s*"([\w-]+)"', source.text):
             if f"| `{name}` |" not in table:
                 yield Finding(source.path, 0, f"the table lacks the thread {name!r}")
@@ -102,11 +105,12 @@ def package_privacy(tree: Tree) -> Iterator[Finding]:
                 case ast.Attribute(_, name) if PRIVATE.fullmatch(name):
                     paths = [dotted(node, imported)]
             for path in paths:
-                top, package, *inner = [*path.split("."), ""]
+                top, *inner = path.split(".")
+                package, *inner = [*_without_group(inner), ""]
                 is_private = any(map(PRIVATE.fullmatch, inner))
                 if top == PACKAGE and package not in {own, "_proto"} and is_private:
                     yield Finding(source.path, node.lineno, f"{path} is private to {package}")
-        if source.within(ADAPTERS, f"{PACKAGE}/observability/metrics.py"):
+        if source.within(ADAPTERS, f"{PACKAGE}/base/observability/metrics.py"):
             continue  # These use a library's objects, whose names may equal ours by chance.
         known = OF_NAMED_TUPLES | (of_libraries if own == "instrument" else set())
         known |= GUARDED_IN_PLACE.get(source.path, set())
@@ -117,7 +121,11 @@ def package_privacy(tree: Tree) -> Iterator[Finding]:
 
 
 def _package_of(path: str) -> str:
-    return path.split("/")[1].removesuffix(".py")
+    return _without_group(path.split("/")[1:])[0].removesuffix(".py")
+
+
+def _without_group(names: list[str]) -> list[str]:
+    return names[1:] if names and names[0] in GROUPS else names
 
 
 def private_modules(tree: Tree) -> Iterator[Finding]:

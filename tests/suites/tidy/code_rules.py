@@ -12,7 +12,7 @@ FUNCTION_LINES_MAX = 70
 CODE = (PACKAGE, "scripts", "chaos")
 WAITING = "tests/support/waiting.py"
 MAY_SLEEP = ("tests/suites/integration", WAITING)
-MAY_EXIT = (f"{PACKAGE}/cli", f"{PACKAGE}/__main__.py")
+MAY_EXIT = (f"{PACKAGE}/operations/cli", f"{PACKAGE}/__main__.py")
 
 EMPTY_WORDS = frozenset({"util", "utils", "manager", "helper", "helpers", "misc", "common"})
 EMPTY_STEMS = EMPTY_WORDS | {"data", "handle", "handles"}

@@ -14,7 +14,12 @@ from dataclasses import dataclass, field
 from tidy.code_rules import dotted, imported_names
 from tidy.tree import PACKAGE, Finding, Source, Tree
 
-CORE = (f"{PACKAGE}/core", f"{PACKAGE}/types.py", f"{PACKAGE}/errors.py", f"{PACKAGE}/limits.py")
+CORE = (
+    f"{PACKAGE}/cluster/core",
+    f"{PACKAGE}/types.py",
+    f"{PACKAGE}/errors.py",
+    f"{PACKAGE}/limits.py",
+)
 IMPURE_MODULES = frozenset(
     {"time", "datetime", "random", "secrets", "uuid", "os", "socket", "asyncio", "threading"}
     | {"logging", "locale", "platform", "tempfile", "pathlib", "subprocess"}

@@ -7,9 +7,12 @@ import re
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
 
-from tidy.tree import PACKAGE, Finding, Source, Tree
+from tidy.tree import GROUPS, PACKAGE, Finding, Source, Tree
 
-EXPLAINED = ("core", "node", "replication", "monitor", "shims", "instrument", "interceptor")
+EXPLAINED = (
+    *("cluster/core", "cluster/node", "cluster/replication", "cluster/interceptor"),
+    *("monitor", "shims", "instrument"),
+)
 BESIDE_THE_MIRROR = frozenset({"conftest.py", "suites", "support"})
 SCRIPT = re.compile(rf'^\w+ = "({PACKAGE}[\w.]*):\w+"', re.MULTILINE)
 LATE_IMPORT = re.compile(r"\.?[a-z_][\w.]*(:\w+)?")
@@ -17,9 +20,9 @@ LATE_IMPORT = re.compile(r"\.?[a-z_][\w.]*(:\w+)?")
 PUBLIC = tuple(
     f"{PACKAGE}{name}"
     for name in (
-        *("", ".__main__", ".errors", ".testing", ".core.invariants", ".serverless"),
-        ".admin.readiness",  # install.sh and the image run it
-        ".admin.rollout",  # the Helm chart runs it
+        *("", ".__main__", ".errors", ".testing", ".cluster.core.invariants", ".serverless"),
+        ".operations.admin.readiness",  # install.sh and the image run it
+        ".operations.admin.rollout",  # the Helm chart runs it
     )
 )
 
@@ -77,8 +80,13 @@ def test_modules(tree: Tree) -> Iterator[Finding]:
 def test_places(tree: Tree) -> Iterator[Finding]:
     """Each directory of tests/ has the name of a package or module; see tests/README.md."""
     for path in sorted(tree.paths):
-        directory, _, name = path.rpartition("/")
-        if directory != "tests" or name in BESIDE_THE_MIRROR:
+        top, _, name = path.partition("/")
+        if (
+            top != "tests"
+            or not name
+            or name.rpartition("/")[0] not in ("", *GROUPS)
+            or name in BESIDE_THE_MIRROR
+        ):
             continue
         holds_tests = any(tree.python(path))
         if holds_tests and not {f"{PACKAGE}/{name}", f"{PACKAGE}/{name}.py"} & tree.paths:

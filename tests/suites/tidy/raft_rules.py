@@ -13,7 +13,7 @@ from functools import cache
 
 from tidy.tree import PACKAGE, ROOT, Finding, Source, Tree
 
-RULES = f"{PACKAGE}/replication/raft/rules"
+RULES = f"{PACKAGE}/cluster/replication/raft/rules"
 RAFT, PART = "the rules", "a part of their state"
 BY_NAME = {"raft": RAFT, "journal": PART}
 NOT_STATE = {"host", "links", "clock", "rng"}

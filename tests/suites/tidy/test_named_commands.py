@@ -10,7 +10,7 @@ from functools import cache
 import click
 import pytest
 
-from rendezvous_raft.cli.app import app
+from rendezvous_raft.operations.cli.app import app
 
 from .tree import Source, Tree
 

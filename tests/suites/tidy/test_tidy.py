@@ -98,11 +98,11 @@ def test_the_repository_is_looked_at(repository: Tree) -> None:
     assert not any("_proto/" in path or ".venv" in path for path in paths)
 
 
-CORE = "rendezvous_raft/core/example.py"
-NODE = "rendezvous_raft/node/example.py"
-SERVER = "rendezvous_raft/server/example.py"
+CORE = "rendezvous_raft/cluster/core/example.py"
+NODE = "rendezvous_raft/cluster/node/example.py"
+SERVER = "rendezvous_raft/cluster/server/example.py"
 CLIENT = "rendezvous_raft/client/example.py"
-UNIT_TEST = "tests/node/test_example.py"
+UNIT_TEST = "tests/cluster/node/test_example.py"
 
 # (rule, path, breach). One file each.
 PLANTED = [
@@ -126,7 +126,7 @@ PLANTED = [
     ("function-lines", UNIT_TEST, "class A:\n  async def f():\n" + "    x = 1\n" * 70),
     ("future-annotations", NODE, '"""Text."""\nimport x\n'),
     ("future-annotations", NODE, "x = 1\n"),
-    ("empty-names", "rendezvous_raft/node/utils.py", ""),
+    ("empty-names", "rendezvous_raft/cluster/node/utils.py", ""),
     ("empty-names", "rendezvous_raft/helpers/a.py", ""),
     ("empty-names", "tests/grpc_helpers.py", ""),
     ("empty-names", "rendezvous_raft/data.py", ""),
@@ -183,9 +183,13 @@ PLANTED = [
     ("private-names", CLIENT, "vars(connection).get('_socket')\n"),
     ("private-names", CLIENT, "from grpc import _channel\n"),
     ("private-names", CLIENT, "import grpc\ngrpc._cython.cygrpc\n"),
-    ("package-privacy", NODE, "from rendezvous_raft.core.machine import _step\n"),
+    ("package-privacy", NODE, "from rendezvous_raft.cluster.core.machine import _step\n"),
     ("package-privacy", NODE, "import rendezvous_raft.client._calls\n"),
-    ("package-privacy", NODE, "from rendezvous_raft.core import machine\nmachine._step()\n"),
+    (
+        "package-privacy",
+        NODE,
+        "from rendezvous_raft.cluster.core import machine\nmachine._step()\n",
+    ),
     ("private-modules", CLIENT, "import_module('grpc._cython.cygrpc')\n"),
     ("private-modules", SERVER, "sys.modules['grpc._cython']\n"),
     ("private-modules", NODE, "resolve_name('grpc._cython.cygrpc:Channel')\n"),
@@ -295,14 +299,16 @@ def test_order_of_a_set_matters_at_the_top_level_and_in_classes_too() -> None:
 
 
 def test_order_of_a_set_declared_in_another_file_is_found() -> None:
-    declaration = Source("rendezvous_raft/core/model.py", "class A:\n    regions: set[str]\n")
+    declaration = Source(
+        "rendezvous_raft/cluster/core/model.py", "class A:\n    regions: set[str]\n"
+    )
     use = Source(CORE, "def f(a):\n    return list(a.regions)\n")
     assert [finding.path for finding in breaches("set-order", Tree.of(declaration, use))] == [CORE]
 
 
 RAFT_SCOPE = """
-from rendezvous_raft.replication.raft.rules.progress import Progress
-from rendezvous_raft.replication.raft.rules.raft import Raft
+from rendezvous_raft.cluster.replication.raft.rules.progress import Progress
+from rendezvous_raft.cluster.replication.raft.rules.raft import Raft
 def __init__(self, member: Raft):
     self._member = member
 def f(self, raft, follower: Progress | None):
@@ -377,7 +383,7 @@ INNOCENT = [
     ("second-until", UNIT_TEST, "from support.waiting import until\n"),
     ("swallowing", NODE, "try: f()\nexcept KeyError: pass\n"),
     ("swallowing", NODE, "try: f()\nexcept Exception as error:\n    report(error)\n"),
-    ("exits", "rendezvous_raft/cli/app.py", "import sys\nsys.exit(1)\n"),
+    ("exits", "rendezvous_raft/operations/cli/app.py", "import sys\nsys.exit(1)\n"),
     ("exits", NODE, "connection.exit()\n"),
     ("unbounded-queues", NODE, "import asyncio\nq = asyncio.Queue(limits.queue_len_max)\n"),
     ("unsafe-loading", NODE, "import re\nre.compile('a'); policy.eval(x)\n"),
@@ -414,26 +420,38 @@ def test_the_core_has_no_exceptions() -> None:
 
 def test_modules_are_reached_directly_late_and_relatively() -> None:
     tree = Tree.of(
-        Source("pyproject.toml", 'rendezvous = "rendezvous_raft.cli.app:main"\n'),
+        Source("pyproject.toml", 'rendezvous = "rendezvous_raft.operations.cli.app:main"\n'),
         Source("rendezvous_raft/__init__.py", 'LATE = {"Client": ".client._sync"}\n'),
         Source("rendezvous_raft/client/__init__.py", "from ._errors import x\n"),
         Source("rendezvous_raft/client/_sync.py", "x = 1\n"),
         Source("rendezvous_raft/client/_errors.py", "x = 1\n"),
         Source(
-            "rendezvous_raft/cli/app.py", "def f():\n    from rendezvous_raft.node import wait\n"
+            "rendezvous_raft/operations/cli/app.py",
+            "def f():\n    from rendezvous_raft.cluster.node import wait\n",
         ),
-        Source("rendezvous_raft/node/wait.py", "import rendezvous_raft.core.machine\n"),
-        Source("rendezvous_raft/core/machine.py", "x = 1\n"),
-        Source("rendezvous_raft/core/forgotten.py", "import rendezvous_raft.core.lost\n"),
-        Source("rendezvous_raft/core/lost.py", "import rendezvous_raft.core.forgotten\n"),
+        Source(
+            "rendezvous_raft/cluster/node/wait.py", "import rendezvous_raft.cluster.core.machine\n"
+        ),
+        Source("rendezvous_raft/cluster/core/machine.py", "x = 1\n"),
+        Source(
+            "rendezvous_raft/cluster/core/forgotten.py",
+            "import rendezvous_raft.cluster.core.lost\n",
+        ),
+        Source(
+            "rendezvous_raft/cluster/core/lost.py",
+            "import rendezvous_raft.cluster.core.forgotten\n",
+        ),
     )
     dead = {finding.path for finding in breaches("dead-modules", tree)}
-    assert dead == {"rendezvous_raft/core/forgotten.py", "rendezvous_raft/core/lost.py"}
+    assert dead == {
+        "rendezvous_raft/cluster/core/forgotten.py",
+        "rendezvous_raft/cluster/core/lost.py",
+    }
 
 
 def test_two_test_modules_of_one_name_are_found() -> None:
     names = ["tests/a/fakes.py", "tests/b/fakes.py", "tests/a/conftest.py", "tests/b/conftest.py"]
-    names += ["tests/c/__init__.py", "tests/c/fakes.py", "rendezvous_raft/core/fakes.py"]
+    names += ["tests/c/__init__.py", "tests/c/fakes.py", "rendezvous_raft/cluster/core/fakes.py"]
     found = breaches("test-modules", Tree.of(*(Source(name, "") for name in names)))
     assert [finding.path for finding in found] == ["tests/b/fakes.py"]
 
@@ -441,23 +459,25 @@ def test_two_test_modules_of_one_name_are_found() -> None:
 @pytest.mark.parametrize(
     ("text", "circles"),
     [
-        ("import rendezvous_raft.node.a", 1),
-        ("from rendezvous_raft.node import a", 1),
-        ("from rendezvous_raft.node import A", 1),
-        ("if TYPE_CHECKING:\n    from rendezvous_raft.node.a import A", 1),
+        ("import rendezvous_raft.cluster.node.a", 1),
+        ("from rendezvous_raft.cluster.node import a", 1),
+        ("from rendezvous_raft.cluster.node import A", 1),
+        ("if TYPE_CHECKING:\n    from rendezvous_raft.cluster.node.a import A", 1),
         ("def f():\n    from .a import A", 1),
         ("from . import a  # tidy: allow import-circles: it would be so convenient", 1),
-        ("from rendezvous_raft.node import lowest", 0),
+        ("from rendezvous_raft.cluster.node import lowest", 0),
     ],
 )
 def test_a_circle_is_found_whichever_import_closes_it(text: str, circles: int) -> None:
     files = {"__init__": "from .a import A", "a": "from . import b", "b": "from .c import C"}
     files |= {"c": text, "lowest": "import os"}
-    tree = Tree.of(*(Source(f"rendezvous_raft/node/{one}.py", files[one]) for one in files))
+    tree = Tree.of(*(Source(f"rendezvous_raft/cluster/node/{one}.py", files[one]) for one in files))
     assert len(breaches("import-circles", tree)) == circles
 
 
-@pytest.mark.parametrize(("user", "count"), [(NODE, 1), ("rendezvous_raft/core/queries.py", 0)])
+@pytest.mark.parametrize(
+    ("user", "count"), [(NODE, 1), ("rendezvous_raft/cluster/core/queries.py", 0)]
+)
 def test_a_private_attribute_stays_in_its_package(user, count):
     owner = Source(CORE, "class State:\n    def __init__(self):\n        self._rows = []\n")
     assert len(breaches("package-privacy", Tree.of(owner, Source(user, "x._rows\n")))) == count

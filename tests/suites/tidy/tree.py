@@ -11,6 +11,8 @@ from pathlib import Path, PurePosixPath
 
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = "rendezvous_raft"
+GROUPS = ("base", "cluster", "operations")
+"""The folders of the package that only hold other packages."""
 IGNORED = re.compile(
     r"(\.git|\.venv.*|build|dist|\.\w+_cache|\.hypothesis|__pycache__|rendezvous-demo.*)$"
 )

@@ -34,11 +34,11 @@ async def test_close(case):
 
 def check(tmp_path: Path, rules: str = RULES, tests: str = TESTS, scenario: str = "") -> list[str]:
     """What the script prints about such a repository, without its last line."""
-    directory = tmp_path / "tests" / "core" / "scenarios"
+    directory = tmp_path / "tests" / "cluster" / "core" / "scenarios"
     directory.mkdir(parents=True)
     (tmp_path / "docs").mkdir()
     (tmp_path / "docs" / "semantics-rules.txt").write_text(rules)
-    (tmp_path / "tests" / "core" / "test_close.py").write_text(tests)
+    (tmp_path / "tests" / "cluster" / "core" / "test_close.py").write_text(tests)
     (directory / "story.txt").write_text(scenario)
     (directory.parent / "notes.txt").write_text("# semantics: W9\n")
     done = subprocess.run(
@@ -81,7 +81,9 @@ def test_a_scenario_may_name_it(tmp_path: Path) -> None:
     ids=["unknown", "no id", "helper", "module", "skipped"],
 )
 def test_what_proves_nothing_is_found(tmp_path: Path, more: str, finding: str) -> None:
-    assert check(tmp_path, tests=f"{TESTS}\n{more}") == [f"tests/core/test_close.py{finding}"]
+    assert check(tmp_path, tests=f"{TESTS}\n{more}") == [
+        f"tests/cluster/core/test_close.py{finding}"
+    ]
 
 
 @pytest.mark.parametrize("line", ["W4    Once more.", "X     No number.", "W7"])

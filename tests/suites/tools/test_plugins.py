@@ -15,8 +15,8 @@ import hypothesis
 import pytest
 from support.isolation import restored
 
+from rendezvous_raft.base.observability.logs import configure_logs
 from rendezvous_raft.instrument.patching.patcher import Patcher
-from rendezvous_raft.observability.logs import configure_logs
 
 MIXED = """
 import pytest

@@ -23,7 +23,7 @@ CODE = {
     "scripts/ec2": "deploy/aws/*.py",
     "scripts/test": "tests/conftest.py",
     "rendezvous bench": "rendezvous_raft/lab/commands/*.py",
-    "rendezvous dev": "rendezvous_raft/cli/dev.py",
+    "rendezvous dev": "rendezvous_raft/operations/cli/dev.py",
 }
 """The files that each command runs."""
 IMPORT_ALL = """

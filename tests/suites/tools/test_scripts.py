@@ -160,7 +160,7 @@ def test_a_function_works_from_a_layer_without_the_tools(tmp_path: Path, rendezv
     assert done.returncode == 0, done.stderr
     shutil.unpack_archive(ROOT / done.stdout.strip(), tmp_path)
     packed = {path.name for path in (tmp_path / "python/rendezvous_raft").iterdir()}
-    assert not packed & {"server", "monitor", "cli", "lab", "manual"}
+    assert not packed & {"cluster", "monitor", "operations", "lab", "manual"}
     rendezvous = rendezvous_server.client(region="us")
     with rendezvous.request():
         rendezvous.register_branch("posts", regions=["us"])
@@ -198,15 +198,19 @@ def test_a_layer_needs_no_newer_glibc_than_its_runtime_has(
         ("", ["small"], "--part=quick"),
         ("-k core", ["small"], "-k core --part=quick"),
         ("--slow -x", ["full", "servers"], "-x --part=slow"),
-        ("tests/core", ["full"], "tests/core"),
-        ("core::test_it", ["full"], "ROOT/tests/core::test_it"),
-        ("--quick tests/core", ["small"], "tests/core --part=quick"),
+        ("tests/cluster/core", ["full"], "tests/cluster/core"),
+        ("cluster/core::test_it", ["full"], "ROOT/tests/cluster/core::test_it"),
+        ("--quick tests/cluster/core", ["small"], "tests/cluster/core --part=quick"),
         ("--changed", ["small"], "--testmon --testmon-forceselect --part=quick"),
-        ("--image-python tests/core", ["image", "small"], "tests/core --part=quick"),
         (
-            "--changed core",
+            "--image-python tests/cluster/core",
+            ["image", "small"],
+            "tests/cluster/core --part=quick",
+        ),
+        (
+            "--changed cluster/core",
             ["small"],
-            "ROOT/tests/core --testmon --testmon-forceselect --part=quick",
+            "ROOT/tests/cluster/core --testmon --testmon-forceselect --part=quick",
         ),
     ],
 )
@@ -214,7 +218,7 @@ def test_the_arguments_choose_what_is_installed_and_tested(
     checkout: Path, line: str, steps: list[str], arguments: str
 ) -> None:
     """Called from the folder `tests`. The installations and Python are stand-ins."""
-    (checkout / "tests" / "core").mkdir(parents=True)
+    (checkout / "tests" / "cluster" / "core").mkdir(parents=True)
     with (checkout / "scripts" / "_environment.sh").open("a") as script:
         script.write("environment() { echo full; }\nsmall_environment() { echo small; }\n")
         script.write("use_python_of_image() { echo image; }\n")
@@ -251,17 +255,17 @@ def test_one_small_file_starts_no_workers(checkout: Path, line: str, workers: st
 @pytest.mark.parametrize(
     ("line", "is_refused"),
     [
-        ("scripts/test --changed rendezvous_raft/core", True),
+        ("scripts/test --changed rendezvous_raft/cluster/core", True),
         ("scripts/test ./rendezvous_raft", True),
-        ("cd tests && ../scripts/test ../rendezvous_raft/core/machine.py", True),
+        ("cd tests && ../scripts/test ../rendezvous_raft/cluster/core/machine.py", True),
         ("cd rendezvous_raft && ../scripts/test ../tests", False),
         ("scripts/test --cov rendezvous_raft tests", False),
     ],
 )
 def test_a_path_of_the_package_leads_to_its_tests(checkout: Path, line: str, is_refused) -> None:
     (checkout / "tests").mkdir()
-    (checkout / "rendezvous_raft" / "core").mkdir(parents=True)
-    (checkout / "rendezvous_raft" / "core" / "machine.py").touch()
+    (checkout / "rendezvous_raft" / "cluster" / "core").mkdir(parents=True)
+    (checkout / "rendezvous_raft" / "cluster" / "core" / "machine.py").touch()
     done = run(checkout, "bash", "-c", line)
     assert (done.returncode == 2) == ("are in tests/NAME" in done.stderr) == is_refused
 

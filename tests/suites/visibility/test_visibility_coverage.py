@@ -14,7 +14,11 @@ from visibility_world import World, outcome, sent, within
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft.client.descriptions import ScopeDescription
-from rendezvous_raft.core.commands import BACKLOGS_VERSION, COVERAGE_VERSION, ActivateVersion
+from rendezvous_raft.cluster.core.commands import (
+    BACKLOGS_VERSION,
+    COVERAGE_VERSION,
+    ActivateVersion,
+)
 from rendezvous_raft.monitor.custom import FunctionProbe
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import Selection

@@ -26,9 +26,9 @@ from visibility_world import World, outcome, sent
 
 from chaos.benches.virtual_time import VirtualLoop, advance
 from rendezvous_raft import RequestExpired, RequestNotFound
+from rendezvous_raft.cluster.core.commands import EVIDENCE_VERSION, GROUPS_VERSION
+from rendezvous_raft.cluster.replication.codec import COMMAND_VERSION
 from rendezvous_raft.context import Session
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, GROUPS_VERSION
-from rendezvous_raft.replication.codec import COMMAND_VERSION
 
 pytestmark = pytest.mark.slow
 

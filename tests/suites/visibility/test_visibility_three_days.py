@@ -16,8 +16,8 @@ from visibility_world import outcome, sent, within
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import RendezvousError
-from rendezvous_raft.core.commands import Close, CloseBranches, NewBranch
-from rendezvous_raft.node.calls import BranchRegistration
+from rendezvous_raft.cluster.core.commands import Close, CloseBranches, NewBranch
+from rendezvous_raft.cluster.node.calls import BranchRegistration
 from rendezvous_raft.types import BranchKind
 
 PLANNED_RATE, STATE_BYTES_MAX = 300, 0.4 * 2**30

@@ -10,14 +10,14 @@ from visibility_world import outcome, sent, within
 
 from chaos.benches.virtual_time import advance, now_s
 from rendezvous_raft import ScopeDescription, Status
-from rendezvous_raft.core import past
-from rendezvous_raft.core.commands import (
+from rendezvous_raft.cluster.core import past
+from rendezvous_raft.cluster.core.commands import (
     BATCHES_VERSION,
     EVIDENCE_VERSION,
     LookUpBranches,
     WantedBranch,
 )
-from rendezvous_raft.node.calls import NumberedRegistration
+from rendezvous_raft.cluster.node.calls import NumberedRegistration
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 
 both_kinds_of_id = pytest.mark.parametrize("request_id", [None, "order-7"])

@@ -18,13 +18,13 @@ from rendezvous_raft import AsyncClient, RendezvousContext, RendezvousError
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.client.mistakes import Mistakes
+from rendezvous_raft.cluster.replication.codec import COMMAND_VERSION
+from rendezvous_raft.cluster.server.api import admin_service, metadata_service
+from rendezvous_raft.cluster.server.api.drain import DrainSignal
+from rendezvous_raft.cluster.server.api.failures import FailureReporter
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.monitor import close_visible_branches
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.replication.codec import COMMAND_VERSION
-from rendezvous_raft.server.api import admin_service, metadata_service
-from rendezvous_raft.server.api.drain import DrainSignal
-from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.testing.connections import ENDPOINT, ONCE
 from rendezvous_raft.tracking.reads.waits import WaitBeforeRead
 

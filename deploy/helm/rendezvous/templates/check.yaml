@@ -36,7 +36,7 @@ spec:
               rendezvous server run --show-config >/dev/null
               # No node runs in maintenance, or when Argo CD runs this Job before its first sync.
               [ -n "$RUNNING_SETTINGS" ] && [ "$IN_MAINTENANCE" != true ] || exit 0
-              python -m rendezvous_raft.admin.rollout prepare {{ .Release.Name }} {{ .Values.replicas }}
+              python -m rendezvous_raft.operations.admin.rollout prepare {{ .Release.Name }} {{ .Values.replicas }}
           env:
             - {name: RENDEZVOUS_NAME, value: {{ .Release.Name }}-0}
             - {name: RENDEZVOUS_MEMBERS, value: {{ toJson (include "rendezvous.settings" . | fromJson).members | quote }}}

@@ -124,7 +124,7 @@ spec:
           # The pause comes last, so that pods which are deleted together still find each other.
           lifecycle:
             preStop:
-              exec: {command: [sh, -c, "python -m rendezvous_raft.admin.rollout stop; sleep 5"]}
+              exec: {command: [sh, -c, "python -m rendezvous_raft.operations.admin.rollout stop; sleep 5"]}
           {{- end }}
           ports:
             - {name: grpc, containerPort: 7600}

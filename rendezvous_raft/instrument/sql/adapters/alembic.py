@@ -10,8 +10,8 @@ from typing import Any
 
 from alembic.autogenerate.api import AutogenContext
 
+from rendezvous_raft.base.system.alembic_plugin import is_compared
 from rendezvous_raft.instrument.patching.patcher import Hook
-from rendezvous_raft.system.alembic_plugin import is_compared
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:

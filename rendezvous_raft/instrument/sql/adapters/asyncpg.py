@@ -31,6 +31,7 @@ from asyncpg import connect_utils
 from asyncpg.cursor import Cursor, CursorIterator
 from asyncpg.prepared_stmt import PreparedStatement
 
+from rendezvous_raft.base.sql_drivers import unwrapped
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.patching.patcher import Hook
@@ -55,7 +56,6 @@ from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
 from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
 from rendezvous_raft.instrument.sql.pool.refused_logins import log_in, named_in
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
-from rendezvous_raft.shims.sql_drivers import unwrapped
 from rendezvous_raft.tracking.blocks import is_suppressed
 
 _SINGLE = ("execute", "fetch", "fetchrow", "fetchval")

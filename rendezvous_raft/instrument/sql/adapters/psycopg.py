@@ -30,6 +30,7 @@ from weakref import WeakKeyDictionary
 import psycopg
 from psycopg import conninfo, errors, generators, pq, sql
 
+from rendezvous_raft.base.sql_drivers import unwrapped
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.patching.patcher import Hook, takes_any_call
@@ -52,7 +53,6 @@ from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.statements import Statement
 from rendezvous_raft.instrument.sql.pool.refused_logins import log_in, named_in
-from rendezvous_raft.shims.sql_drivers import unwrapped
 from rendezvous_raft.tracking.sync_async import resolved, run_now
 
 _IDLE = int(pq.TransactionStatus.IDLE)

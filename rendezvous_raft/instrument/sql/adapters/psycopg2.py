@@ -26,6 +26,7 @@ from weakref import WeakValueDictionary
 import psycopg2
 from psycopg2 import extensions, sql
 
+from rendezvous_raft.base.system import Logger
 from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.patching.function_proxy import (
     by_position,
@@ -52,7 +53,6 @@ from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.language.statements import Statement
 from rendezvous_raft.instrument.sql.pool.refused_logins import log_in, named_in
-from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.sync_async import run_now
 
 _log = Logger(__name__)

@@ -27,6 +27,8 @@ from sqlalchemy.engine import Engine
 from sqlalchemy.pool import NullPool, Pool, StaticPool
 from sqlalchemy.pool import base as pool_base
 
+from rendezvous_raft.base.sql_drivers import SQLALCHEMY_DIALECTS, unwrapped
+from rendezvous_raft.base.system import Logger, clock
 from rendezvous_raft.instrument.patching import private_names
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import redirected_mysql
@@ -49,8 +51,6 @@ from rendezvous_raft.instrument.sql.connection.login_factories import (
 )
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.instrument.sql.pool.refused_logins import log_in
-from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS, unwrapped
-from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sync_async import ResultT, run_now
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rendezvous_raft.system import Logger
+from rendezvous_raft.base.system import Logger
 
 NO_FALLBACK = (
     "fallbacks and checkpoints cannot log in through its engines, and repeat the driver's login"

@@ -19,10 +19,10 @@ from weakref import ref
 
 from sqlalchemy.orm import InstanceState, Session
 
+from rendezvous_raft.base.system import Logger
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.patching.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.sqlalchemy_private_names import NO_FALLBACK, require
-from rendezvous_raft.system import Logger
 
 NOT_FLUSHED = (
     "The context of a request was sent, as with a task or a message, while a session of SQLAlchemy"

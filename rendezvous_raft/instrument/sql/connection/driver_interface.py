@@ -18,14 +18,14 @@ from enum import Enum, auto
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
+from rendezvous_raft.base.proofs.names import Namer
+from rendezvous_raft.base.sql_drivers import error_code
 from rendezvous_raft.instrument.encryption import Encryption
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import tls_options
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, DatabaseFacts, Rows
 from rendezvous_raft.instrument.sql.language.dialects import SAVEPOINT, Dialect
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
-from rendezvous_raft.proofs.names import Namer
-from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking.read_source import SeenMarkers
 from rendezvous_raft.tracking.sync_async import resolved
 

@@ -25,13 +25,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
+from rendezvous_raft.base.proofs.sql_replication import StandbyProof
+from rendezvous_raft.base.proofs.wal_positions import Feeds
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection import login_factories, server_logins
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link
 from rendezvous_raft.instrument.sql.connection.login_factories import Factory, RepeatedCall, Target
-from rendezvous_raft.proofs.sql_replication import StandbyProof
-from rendezvous_raft.proofs.wal_positions import Feeds
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.read_source import SeenMarkers
 

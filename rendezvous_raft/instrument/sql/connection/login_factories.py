@@ -35,6 +35,8 @@ from itertools import cycle
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from rendezvous_raft.base.sql_drivers import packages_of
+from rendezvous_raft.base.system import process
 from rendezvous_raft.instrument import encryption
 from rendezvous_raft.instrument.encryption import Encryption, WeakerEncryption
 from rendezvous_raft.instrument.sql.connection import server_logins, tls_options
@@ -46,8 +48,6 @@ from rendezvous_raft.instrument.sql.connection.driver_interface import (
     Reopen,
     Status,
 )
-from rendezvous_raft.shims.sql_drivers import packages_of
-from rendezvous_raft.system import process
 from rendezvous_raft.tracking.blocks import suppress
 
 DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pymysql", "MySQLdb")

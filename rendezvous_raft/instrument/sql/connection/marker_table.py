@@ -27,22 +27,22 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress as ignore
 
+from rendezvous_raft.base.proofs.sql_primary import (
+    Change,
+    NotPrimary,
+    has_all_recent_writes,
+    require_primary,
+)
+from rendezvous_raft.base.proofs.sql_server import SqlServer
+from rendezvous_raft.base.proofs.sql_text import batches, is_plain
+from rendezvous_raft.base.system import Logger
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.server_clock import CLOCK_ERROR_MS_MAX
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.language.catalog import Catalog
-from rendezvous_raft.proofs.sql_primary import (
-    Change,
-    NotPrimary,
-    has_all_recent_writes,
-    require_primary,
-)
-from rendezvous_raft.proofs.sql_server import SqlServer
-from rendezvous_raft.proofs.sql_text import batches, is_plain
 from rendezvous_raft.protocol import horizon
-from rendezvous_raft.system import Logger
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.database_identity import DatabaseIdentity
 from rendezvous_raft.tracking.read_source import AbsenceReason

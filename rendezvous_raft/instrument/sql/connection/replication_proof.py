@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
 
+from rendezvous_raft.base.proofs.sql_primary import has_only_own_writes
+from rendezvous_raft.base.proofs.sql_replication import Connection, Replica, replica_on
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.rule_types.sql import SqlRule
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.marker_table import as_server
-from rendezvous_raft.proofs.sql_primary import has_only_own_writes
-from rendezvous_raft.proofs.sql_replication import Connection, Replica, replica_on
-from rendezvous_raft.system import clock
 
 
 async def as_replica(internal: InternalStatements, rule: Rule) -> Replica | None:

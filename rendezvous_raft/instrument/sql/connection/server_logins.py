@@ -13,9 +13,9 @@ from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
 
+from rendezvous_raft.base.system import process
 from rendezvous_raft.instrument.encryption import Encryption, server_of
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link
-from rendezvous_raft.system import process
 
 SERVERS_MAX = 10_000
 """The servers that a process remembers. This bounds the memory."""

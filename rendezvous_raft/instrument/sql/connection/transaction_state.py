@@ -16,10 +16,10 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Protocol
 
+from rendezvous_raft.base.sql_drivers import ROLLED_BACK_BY_MYSQL, UNKNOWN_TO_POSTGRES, error_code
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.instrument.sql.connection.driver_interface import Status
 from rendezvous_raft.instrument.sql.language.statements import DATA_KINDS, Kind, Statement
-from rendezvous_raft.shims.sql_drivers import ROLLED_BACK_BY_MYSQL, UNKNOWN_TO_POSTGRES, error_code
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.read_source import Snapshot
 
 MYSQL_CLIENT_ERRORS = range(2000, 3000)

@@ -32,13 +32,13 @@ from contextvars import Context
 from functools import partial
 from weakref import ref
 
+from rendezvous_raft.base.proofs.sql_text import is_plain, literals
+from rendezvous_raft.base.system import process
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import reopener
 from rendezvous_raft.instrument.sql.connection.transaction_state import WriteOutcome
-from rendezvous_raft.proofs.sql_text import is_plain, literals
-from rendezvous_raft.system import process
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.writes.marker_retries import retries
 from rendezvous_raft.tracking.writes.write import State, Write

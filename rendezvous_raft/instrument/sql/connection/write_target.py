@@ -17,12 +17,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from rendezvous_raft.base.proofs.names import Namer
+from rendezvous_raft.base.proofs.sql_server import name_in_mysql, name_in_postgres
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import marker_table
 from rendezvous_raft.instrument.sql.connection.driver_interface import Link, PeerState, WriteTarget
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
-from rendezvous_raft.proofs.names import Namer
-from rendezvous_raft.proofs.sql_server import name_in_mysql, name_in_postgres
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.protocol.shard_map import with_hint
 

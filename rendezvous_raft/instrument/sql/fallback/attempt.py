@@ -24,6 +24,8 @@ from contextlib import suppress as ignore
 from dataclasses import dataclass
 from weakref import ref
 
+from rendezvous_raft.base.proofs.sql_replication import ProofResult, Replica
+from rendezvous_raft.base.system import Logger, clock
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.encryption import WeakerEncryption
 from rendezvous_raft.instrument.rule import Rule
@@ -43,8 +45,6 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhauste
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.instrument.sql.pool.primary_pool import Wanted, shared_pool
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer, SessionSettings
-from rendezvous_raft.proofs.sql_replication import ProofResult, Replica
-from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open

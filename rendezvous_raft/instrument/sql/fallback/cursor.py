@@ -14,8 +14,8 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from rendezvous_raft.base.sql_drivers import error_code, unwrapped
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer
-from rendezvous_raft.shims.sql_drivers import error_code, unwrapped
 
 STREAMED_ROWS_MAX = 10_000
 """The most rows that a fallback fetches for a streaming cursor. The application streams to save

@@ -20,6 +20,9 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary, ref
 
+from rendezvous_raft.base.proofs import sql_replication
+from rendezvous_raft.base.proofs.sql_replication import Replica
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection import (
@@ -38,9 +41,6 @@ from rendezvous_raft.instrument.sql.marker_check import SqlMarkerCheck
 from rendezvous_raft.instrument.sql.pool import session_settings
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer, SessionSettings
-from rendezvous_raft.proofs import sql_replication
-from rendezvous_raft.proofs.sql_replication import Replica
-from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 
 ROUTES_MAX = 1_000

@@ -29,11 +29,11 @@ from collections.abc import Generator
 from concurrent.futures import Future
 from contextlib import contextmanager
 
+from rendezvous_raft.base.system import clock, process
 from rendezvous_raft.instrument.sql.language.catalog import Rows
 from rendezvous_raft.instrument.sql.pool.connection_budget import is_full
 from rendezvous_raft.instrument.sql.pool.policy import CHECK_S, may_fill
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection, is_in_login
-from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sync_async import run_now
 

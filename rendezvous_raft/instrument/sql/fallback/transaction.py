@@ -32,6 +32,8 @@ from collections.abc import Hashable
 from contextlib import suppress as ignore
 from dataclasses import dataclass, replace
 
+from rendezvous_raft.base.sql_drivers import error_code
+from rendezvous_raft.base.system import Logger, clock
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.rule import Rule
@@ -46,8 +48,6 @@ from rendezvous_raft.instrument.sql.pool import session_settings
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
 from rendezvous_raft.instrument.sql.pool.primary_pool import Hold, shared_pool
 from rendezvous_raft.instrument.sql.pool.session_settings import ResultMayDiffer, SessionSettings
-from rendezvous_raft.shims.sql_drivers import error_code
-from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.call_deadlines import asking_primary, fails_open
 from rendezvous_raft.tracking.read_source import SeenMarkers, Snapshot, Source, WaitOn

@@ -20,14 +20,14 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
 
+from rendezvous_raft.base.proofs.gtids import Gtids, gtids_of, is_galera
+from rendezvous_raft.base.proofs.sql_replication import Ask
+from rendezvous_raft.base.proofs.sql_text import batches, is_plain, literals
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.server_clock import ServerClock
 from rendezvous_raft.instrument.sql.language.dialects import COMMIT_ORDER, ISOLATION, Dialect
 from rendezvous_raft.instrument.sql.language.statements import Kind, Statement
-from rendezvous_raft.proofs.gtids import Gtids, gtids_of, is_galera
-from rendezvous_raft.proofs.sql_replication import Ask
-from rendezvous_raft.proofs.sql_text import batches, is_plain, literals
-from rendezvous_raft.system import clock
 
 FRESH_S = 60.0
 """How long a catalog is used. For that long, writes through a trigger or a function that another

@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from rendezvous_raft.proofs import gtids
-from rendezvous_raft.proofs.sql_server import MYSQL_READ_ONLY, POSTGRES_READ_ONLY
-from rendezvous_raft.proofs.sql_text import literals
+from rendezvous_raft.base.proofs import gtids
+from rendezvous_raft.base.proofs.sql_server import MYSQL_READ_ONLY, POSTGRES_READ_ONLY
+from rendezvous_raft.base.proofs.sql_text import literals
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.call_limits import GENERATED_ID
 from rendezvous_raft.protocol.markers import (

@@ -16,10 +16,10 @@ import re
 from collections.abc import Collection
 from weakref import WeakKeyDictionary
 
+from rendezvous_raft.base.proofs.sql_text import batches, literals
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.language import statements
 from rendezvous_raft.instrument.sql.language.catalog import NAMES_MAX, Catalog
-from rendezvous_raft.proofs.sql_text import batches, literals
 
 DEPTH_MAX = 8
 """How deeply views may be nested. A deeper view counts as running a function, so the recursion ends

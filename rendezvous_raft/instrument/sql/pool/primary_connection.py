@@ -31,6 +31,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from rendezvous_raft.base.system import clock, process
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.sql.connection import server_logins
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Link, Reopen
@@ -43,7 +44,6 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import (
     is_full,
     mysql_usage,
 )
-from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking import primary_liveness
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.primary_liveness import wait_for_login

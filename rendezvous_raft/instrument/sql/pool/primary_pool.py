@@ -31,13 +31,13 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from rendezvous_raft.base.system import clock, process
 from rendezvous_raft.context.handling import Handling
 from rendezvous_raft.instrument.ordered import QUEUE_PAUSE_S
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address, Status
 from rendezvous_raft.instrument.sql.pool import connection_budget, policy
 from rendezvous_raft.instrument.sql.pool.connection_budget import BudgetExhausted, ConnectionBudget
 from rendezvous_raft.instrument.sql.pool.primary_connection import PrimaryConnection
-from rendezvous_raft.system import clock, process
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.reads.wait_budget import ATTEMPT_S_MIN
 from rendezvous_raft.tracking.sync_async import resolved, run_now

@@ -20,6 +20,7 @@ from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import Any
 
+from rendezvous_raft.base.system import Logger, clock, process
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.connection.driver_interface import Address
 from rendezvous_raft.instrument.sql.connection.login_factories import addresses_in
@@ -29,7 +30,6 @@ from rendezvous_raft.instrument.sql.pool.connection_budget import is_full
 from rendezvous_raft.instrument.sql.pool.policy import retry_pause_s
 from rendezvous_raft.instrument.sql.pool.primary_connection import is_in_login
 from rendezvous_raft.instrument.sql.pool.primary_pool import BUDGETS_MAX, shared_pool
-from rendezvous_raft.system import Logger, clock, process
 from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.sync_async import resolved
 

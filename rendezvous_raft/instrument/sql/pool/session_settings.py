@@ -24,6 +24,8 @@ from dataclasses import dataclass
 from decimal import Decimal
 from weakref import WeakKeyDictionary
 
+from rendezvous_raft.base.proofs.sql_text import literals
+from rendezvous_raft.base.system import clock
 from rendezvous_raft.instrument.sql.connection.internal_statements import InternalStatements
 from rendezvous_raft.instrument.sql.connection.login_factories import UnsuitableFactory
 from rendezvous_raft.instrument.sql.language.catalog import Catalog, Rows
@@ -34,8 +36,6 @@ from rendezvous_raft.instrument.sql.pool.primary_connection import (
     POSTGRES_IDENTIFY,
     PrimaryConnection,
 )
-from rendezvous_raft.proofs.sql_text import literals
-from rendezvous_raft.system import clock
 
 _NOT_SHOWN = "the server does not show its settings"
 _HAS_STATE = "the connection has user variables or temporary tables. Use another one for them"

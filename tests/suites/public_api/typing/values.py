@@ -5,10 +5,10 @@ Each `ignore` stands for an assignment that has to be refused: one too many is a
 
 from __future__ import annotations
 
-from rendezvous_raft.core.commands import Close
-from rendezvous_raft.core.events import RequestOpened
-from rendezvous_raft.core.results import LeaseChanged
-from rendezvous_raft.node.calls import Freshness
+from rendezvous_raft.cluster.core.commands import Close
+from rendezvous_raft.cluster.core.events import RequestOpened
+from rendezvous_raft.cluster.core.results import LeaseChanged
+from rendezvous_raft.cluster.node.calls import Freshness
 from rendezvous_raft.types import BranchId, Region, RequestId, Revision
 
 

@@ -1,0 +1,1 @@
+"""What the cluster, the monitors and the code in an application share."""
