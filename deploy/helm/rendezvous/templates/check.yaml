@@ -33,6 +33,12 @@ spec:
               echo "next: name another revision; to list them, run: helm history {{ .Release.Name }}"
               exit 1
               {{- end }}
+              {{- /* Upgrade from 0.11.0: its image lacks the module. */}}
+              if ! python -c 'import rendezvous_raft.operations' 2>/dev/null; then
+                echo "error: the image is older than this chart."
+                echo "next: use the image {{ .Chart.AppVersion }}, or go back with: helm rollback {{ .Release.Name }}"
+                exit 1
+              fi
               rendezvous server run --show-config >/dev/null
               # No node runs in maintenance, or when Argo CD runs this Job before its first sync.
               [ -n "$RUNNING_SETTINGS" ] && [ "$IN_MAINTENANCE" != true ] || exit 0

@@ -37,10 +37,19 @@ for python in $pythons; do
 done
 release=$(cat "$work/$wheel" - <<<"$pins ${suitable[0]:-}" | sha256sum | cut -c 1-16)
 
+# group RELEASE NAME: prints the beginning of the names of the modules in a folder of the package.
+# Upgrade from 0.11.0: an operator may go back to its wheel, which lacks these folders.
+group() {
+  if "$1/bin/python" -c "import rendezvous_raft.$2" 2>/dev/null; then
+    echo "rendezvous_raft.$2"
+  else
+    echo rendezvous_raft
+  fi
+}
 # An upgrade of the system may have replaced the Python of a release.
 runs() {
   "$1/bin/rendezvous" version >/dev/null &&
-    "$1/bin/python" -c 'import rendezvous_raft.cluster.server.main, rendezvous_raft.monitor.runner'
+    "$1/bin/python" -c "import $(group "$1" cluster).server.main, rendezvous_raft.monitor.runner"
 }
 build() {
   for python in "${suitable[@]}" ''; do
@@ -68,7 +77,8 @@ fi
 
 # Step 2: note what works, because that must work afterwards, too.
 
-check() { "$target/bin/python" -m rendezvous_raft.operations.admin.readiness "$@"; }
+readiness=$(group "$target" operations).admin.readiness
+check() { "$target/bin/python" -m "$readiness" "$@"; }
 ask() { check --pid "$(systemctl show "$1" --property MainPID --value)" "${@:2}"; }
 declare -A before
 for one in rendezvous rendezvous-monitor rendezvous-gateway; do
