@@ -57,10 +57,10 @@ os._exit(0)
 """
 SUMMARY = """\
 Rendezvous observed 4 stale reads among 7 after a write.
-The levels of the reads, without protection: fresh 3, own writes 0, none 5.
+The levels of all reads, without protection: fresh 3, own writes 0, none 5.
 Without --observe, 2 reads would need 2 checkpoints, each a round trip to the primary. These reads \
-may have been stale. In trouble, a budget bounds their price, and most reads see only their \
-caller's own writes. To opt out, use suppress() or `fresh = false`.
+may have been stale. While a replica lags, most reads skip the checkpoint to spare the primary, \
+and see only their caller's own writes. To opt out, use suppress() or `fresh = false`.
 Stale reads, whose server lacked a write of their request:
        3  shop  shop.py:10 in place  route /*
        1  shop  shop.py:14 in show  route /*

@@ -101,7 +101,8 @@ def test_a_read_beside_the_own_transaction_is_stale(server, sent):
     write, _ = begin_write(session := request())
     write.stays_open()
     server.read(session)
-    assert [key[0] for key in sent()] == ["stale"]
+    ((finding, _, place),) = sent()
+    assert (finding, "before its own commit" in place) == ("stale", True)
 
 
 @pytest.mark.parametrize(

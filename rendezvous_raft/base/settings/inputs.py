@@ -316,8 +316,8 @@ def suggestion(typed: str, names: Iterable[str], prefix: str = "") -> str:
 
 def is_switched_on(variable: str, environ: Mapping[str, str]) -> bool:
     """Returns whether a variable is true. A value that is neither true nor false gets a warning."""
-    try:
-        return parse_bool(environ.get(variable, "").strip() or "false")
+    try:  # Docker's env files keep quotes.
+        return parse_bool(environ.get(variable, "").strip().strip("\"'") or "false")
     except ValueError as error:
         _warn_once(f"{variable} is ignored: it {error}")
         return False

@@ -97,8 +97,8 @@ def not_arrived(subject: str, servers: str, timeout_s: float) -> Finding:
     """Returns the finding for replicas that have not received a marker in time."""
     detail = f"the marker has not reached {servers} within {timeout_s:g} s"
     advice = (
-        "check that the server replicates this database of this primary, with the markers. For a"
-        " slow replica, raise --timeout"
+        "if its replication has stopped, continue it. Otherwise check that the server replicates"
+        " this database of this primary, with the markers. For a slow replica, raise --timeout"
     )
     return Finding("failed", subject, detail, advice)
 

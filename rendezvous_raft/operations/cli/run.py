@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import suppress
 from typing import NoReturn
 
 from rendezvous_raft.base.settings import inputs
@@ -116,11 +117,14 @@ class Run(Command):
         """Returns the address, and removes its variables: a nested `run` adds to these metrics."""
         for variable in (METRICS_VARIABLE, inputs.PREFIX + "RUN_METRICS"):
             os.environ.pop(variable, None)
+        with suppress(ValueError):
+            if not inputs.parse_bool(self.metrics or "off"):
+                return None
         try:
-            return metrics_address(self.metrics) if self.metrics else None
+            return metrics_address(self.metrics or "")
         except ValueError as error:
             raise OperationFailed(
-                f"the address of the metrics {error}",
+                f"the address of the metrics {error}, not {self.metrics!r}",
                 next_step=f"correct --metrics or {METRICS_VARIABLE}",
                 cause=Cause.USAGE,
             ) from None
@@ -133,11 +137,14 @@ class Run(Command):
         try:
             os.execvpe(program, self.command, environment)  # noqa: S606 - the user asks for it
         except (OSError, ValueError) as error:  # the latter for an empty name
+            next_step = "check the command after the options"
+            if program.endswith(".py"):
+                next_step = f"name the interpreter too: rendezvous run python {program}"
             raise OperationFailed(
                 f"{program}: {error.strerror}"
                 if isinstance(error, OSError)
                 else "the command is empty",
-                next_step="check the command after the options",
+                next_step=next_step,
                 cause=Cause.USAGE,
             ) from None
 

@@ -85,8 +85,9 @@ _TITLES = {
 }
 _PRICE = (
     "Without --observe, {reads} reads would need {checkpoints} checkpoints, each a round trip to"
-    " the primary. These reads may have been stale. In trouble, a budget bounds their price, and"
-    " most reads see only their caller's own writes. To opt out, use suppress() or `fresh = false`."
+    " the primary. These reads may have been stale. While a replica lags, most reads skip the"
+    " checkpoint to spare the primary, and see only their caller's own writes. To opt out, use"
+    " suppress() or `fresh = false`."
 )
 _UNLOGGED = Finding.FRESH, Finding.CHECKPOINT, Finding.SAME_CHECKPOINT, Finding.UNCOVERED
 _ID_IN_PATH = re.compile(r"(?<=/)(?!v\d(?:/|$))(?:[^/]*[\d@][^/]*|[^/]{32,})")
@@ -159,7 +160,7 @@ def summary(counts: Mapping[Key, int]) -> str:
     ]
     if totals[_LEVEL]:
         levels = ", ".join(f"{one} {counts.get((_LEVEL, '', one.value), 0)}" for one in Level)
-        lines.append(f"The levels of the reads, without protection: {levels}.")
+        lines.append(f"The levels of all reads, without protection: {levels}.")
     if unjudged := totals[Finding.UNKNOWN] + totals[Finding.UNPROTECTED]:
         lines.append(f"It could not judge {unjudged} reads, which may have been stale too.")
     if checkpoints := totals[Finding.CHECKPOINT]:

@@ -72,11 +72,12 @@ async def _check_markers(
     absent = await checks.absent(wanted)
     # An *uncertainty* is an error that says why the read may need more than these markers.
     uncertainty = next(filter(None, (one.uncertainty() for one in all_required)), None)
-    may_lag = AbsenceReason.LAGGING, AbsenceReason.UNCLEAR
+    may_lag, remark = (AbsenceReason.LAGGING, AbsenceReason.UNCLEAR), ""
     if lagging := [one for one in absent if absent[one] in may_lag]:
         cause, finding = f"{source.server} lacks the write {lagging[0]}", Finding.STALE
     elif await checks.misses_own_transaction():
         cause, finding = unprotected.UNCOMMITTED, Finding.STALE
+        remark = "  before its own commit"
     elif absent or uncertainty:
         error = uncertainty or f"{source.server} cannot show the write {next(iter(absent))}"
         cause, finding = str(error).removeprefix("nothing was read: "), Finding.UNKNOWN
@@ -84,7 +85,7 @@ async def _check_markers(
         if wanted:  # A read that needs no write gives no finding.
             observations.note(Finding.FRESH, rule.service)
         return Level.FRESH
-    observations.note(finding, rule.service, place_in_application(), cause)
+    observations.note(finding, rule.service, place_in_application() + remark, cause)
     return Level.NONE
 
 

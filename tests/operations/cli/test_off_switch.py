@@ -160,3 +160,9 @@ def test_calls_of_the_api_work_without_a_cluster_and_leave_no_trace(tmp_path, re
     variables = {"RENDEZVOUS_STANDALONE": "1", "GRPC_VERBOSITY": "ERROR"}
     done = run(tmp_path, sys.executable, "-c", CALLS, url, **variables)
     assert (done.returncode, done.stderr) == (0, ""), done.stderr
+
+
+@pytest.mark.parametrize("value", ['"true"', "'1'\r"])
+def test_the_switch_may_keep_the_quotes_of_an_env_file(tmp_path, value):
+    done = run(tmp_path, *COMMAND, "run", "sh", "-c", "exit 7", RENDEZVOUS_DISABLED=value)
+    assert (done.returncode, done.stderr) == (7, "")

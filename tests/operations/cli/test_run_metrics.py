@@ -327,3 +327,12 @@ def test_the_address_is_on_loopback_unless_it_names_a_host():
     for text in ("0", "65536", "true", "localhost", "http://localhost:9464", "::1:9464"):
         with pytest.raises(ValueError, match="must be a port"):
             metrics_address(text)
+
+
+def test_the_metrics_can_be_switched_off_with_a_word(site):
+    assert site.start("sh", "-c", "exit 7", flags=["--metrics", "off"]).wait() == 7
+
+
+def test_a_forgotten_port_or_interpreter_is_named(site):
+    assert "not 'python'" in site.start("app.py", flags=["--metrics", "python"]).communicate()[1]
+    assert "run python app.py" in site.start("app.py", flags=[]).communicate()[1]
