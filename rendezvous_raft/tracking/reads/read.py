@@ -213,7 +213,7 @@ class Read:
 
     def _count_without_checkpoint(self) -> None:
         """Counts a read outside of requests whose snapshot is older than any checkpoint."""
-        if self._start.is_during_start:  # such as a migration on Galera, which reads after a write
+        if self._start.is_during_start:
             evidence.count_silently(Reason.NO_REQUEST)
         else:
             unprotected.count(Reason.NO_REQUEST, self._rules[0].service)

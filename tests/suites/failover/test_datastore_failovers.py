@@ -234,6 +234,7 @@ def test_multi_primary_group_replication_is_reported_until_its_reads_wait(proces
 
 MIGRATION = """
 import pymysql, sys, urllib.parse
+from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.reads import read_limits
 checkpoints.ANSWER_S = read_limits.PATIENCE_S = 60.0
@@ -245,21 +246,24 @@ for number in range(3):
     run("INSERT INTO orders (id) VALUES (%s)", [number])
     print(run("SELECT * FROM orders"), run("SELECT * FROM orders FOR UPDATE"))
     connection.commit()
+# Each of the three writes has a marker, and each of the four transactions has a checkpoint.
+print(run("SELECT * FROM rendezvous_branches") >= 7, reads_without_evidence())
 """
+MIGRATED = "1 1\n2 2\n3 3\nTrue {}\n"
 
 
 @pytest.mark.long(reason="needs Galera, which .ci/run does not install")
-def test_a_migration_on_galera_works_and_its_unprotected_reads_are_counted(processes):
-    """After a write, the snapshot may be fixed, and may lack the commits of another node."""
+def test_each_transaction_of_a_migration_on_galera_gets_a_checkpoint(processes):
+    """Its snapshot could otherwise lack the commits of another node."""
     url = (group := GaleraGroup(processes)).urls[0]
     init(url)
     run = sys.executable, "-m", "rendezvous_raft", "run", sys.executable, "-c", MIGRATION, url
     done = subprocess.run(run, capture_output=True, text=True, check=False)
-    assert done.stdout == "1 1\n2 2\n3 3\n"
-    assert "no_request=6." in done.stderr
+    assert (done.stdout, done.stderr) == (MIGRATED, "")
 
     # A web server that migrates while it starts must not warn.
     group.run(0, "TRUNCATE shop.orders", "ALTER TABLE shop.orders DROP note")
+    group.run(0, "DELETE FROM shop.rendezvous_branches")
     run = *run[:-2], "import gunicorn.arbiter" + MIGRATION, url
     done = subprocess.run(run, capture_output=True, text=True, check=False)
-    assert (done.stdout, done.stderr) == ("1 1\n2 2\n3 3\n", "")
+    assert (done.stdout, done.stderr) == (MIGRATED, "")
