@@ -155,15 +155,16 @@ def free_ports(count: int) -> list[int]:
     """
     ports: list[int] = []
     while len(ports) < count:
-        if (port := _free_port()) not in _latest_ports:
+        if (port := keep_port(0)) not in _latest_ports:
             _latest_ports.append(port)
             ports.append(port)
     return ports
 
 
-def _free_port() -> int:
-    with socket.create_server((LOOPBACK, 0)) as server:
-        port: int = server.getsockname()[1]
+def keep_port(port: int) -> int:
+    """Keeps a free loopback port for a minute, as `free_ports` does, and returns it. 0: any."""
+    with socket.create_server((LOOPBACK, port)) as server:
+        port = server.getsockname()[1]
         with socket.create_connection((LOOPBACK, port)):
             server.accept()[0].close()  # the end that closes first keeps its port
     return port

@@ -339,13 +339,16 @@ async def test_a_record_takes_no_more_memory_than_room(node, client, monkeypatch
         write(client, 350)
         await until(lambda: lane.count == 351)
         gc.collect()
-        traced_bytes = tracemalloc.get_traced_memory()[0]
+        snapshot = tracemalloc.take_snapshot()
     finally:
         tracemalloc.stop()
     taken_bytes = queue_budget.budget().taken_bytes - before
     lane.probe_at(0.0)
     await outage.end(client)
-    assert traced_bytes < taken_bytes
+    # The client checks the node's health meanwhile, and a busy machine has more checks in flight.
+    of_checks = ("*/grpc/*", "*/asyncio/*", "*/threading.py", "*/concurrent/*")
+    records = snapshot.filter_traces([tracemalloc.Filter(False, one) for one in of_checks])
+    assert taken_bytes / 2 < sum(one.size for one in records.traces) < taken_bytes
 
 
 def test_all_queues_share_one_limit_and_none_takes_it_all():

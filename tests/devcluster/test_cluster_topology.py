@@ -13,6 +13,7 @@ from rendezvous_raft.base.settings.node import NodeConfig
 from rendezvous_raft.devcluster.topology import (
     RegionLatencies,
     free_ports,
+    keep_port,
     node_toml,
     plan_nodes,
     plan_store,
@@ -57,6 +58,16 @@ def test_a_free_port_is_kept_for_a_server_that_names_it() -> None:
     (port,) = free_ports(1)
     with socket.socket() as other, pytest.raises(OSError, match="in use"):
         other.bind(("127.0.0.1", port))  # as strict as the search for any free port
+    with socket.create_server(("127.0.0.1", port)):
+        pass
+
+
+def test_the_port_of_a_killed_server_can_be_kept_for_its_restart() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as killed:
+        port = killed.getsockname()[1]
+    keep_port(port)
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind(("127.0.0.1", port))
     with socket.create_server(("127.0.0.1", port)):
         pass
 

@@ -19,6 +19,7 @@ from chaos.running.nodes import NotRecovered
 from chaos.running.stage import Turn, Void, evidence
 from chaos.workloads.social.users import Users
 from rendezvous_raft.devcluster.node_process import NodeFailed
+from rendezvous_raft.devcluster.topology import keep_port
 from rendezvous_raft.lab.channels import STREAM
 from rendezvous_raft.lab.social.network import READY_TIMEOUT_S
 from rendezvous_raft.lab.social.services import COMPOSE, STORAGE, TIMELINE
@@ -56,6 +57,7 @@ async def _kill(users: Users, turn: Turn, name: str) -> str:
     pid, in_flight = process.pid, len(users.in_flight)
     process.kill()
     status = await process.wait_exit()
+    keep_port(int(process.http_address.rpartition(":")[2]))  # or another program may get it
     await asyncio.sleep(turn.hold_s)
     await process.start()
     try:
