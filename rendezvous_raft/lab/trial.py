@@ -59,7 +59,7 @@ from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.monitor.sdk import SdkMetadataService
 from rendezvous_raft.types import Region, Service
 
-_STORES = {
+LINKED_STORES = {
     "redis": "rendezvous_raft.lab.stores.redis:RedisStore",
     "postgres": "rendezvous_raft.lab.stores.sql:PostgresStore",
     "mysql": "rendezvous_raft.lab.stores.sql:MysqlStore",
@@ -68,7 +68,7 @@ _STORES = {
     "dynamodb": "rendezvous_raft.lab.stores.dynamodb:DynamoDbStore",
 }
 """The `ReplicatedStore` of each datastore. Only the chosen one is imported."""
-LINKED_DATASTORES = tuple(_STORES)
+LINKED_DATASTORES = tuple(LINKED_STORES)
 """Datastores of two servers. `dynamodb` is an emulator."""
 DATASTORES = ("embedded", *LINKED_DATASTORES)
 STANDALONE_DATASTORES = ("redis", "postgres", "mysql", "mongodb")
@@ -376,7 +376,7 @@ def make_store(settings: TrialSettings, directory: Path) -> GeoStore:
     jitter_s = (settings.lag_p99_ms - settings.lag_median_ms) / 1_000
     if settings.datastore not in LINKED_DATASTORES:
         raise ValueError(f"there is no datastore {settings.datastore!r}")
-    kind = resolve_name(_STORES[settings.datastore])
+    kind = resolve_name(LINKED_STORES[settings.datastore])
     if issubclass(kind, ReusableStore):
         kind = partial(kind, can_fail=settings.restart)
     store: GeoStore = kind(directory, one_way_s=one_way_s, jitter_s=jitter_s, regions=regions)

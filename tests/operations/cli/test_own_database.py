@@ -20,7 +20,6 @@ from click.testing import CliRunner
 from pymongo import AsyncMongoClient
 from support.waiting import until
 
-from rendezvous_raft.base.settings.datastores import DATASTORES
 from rendezvous_raft.base.settings.servers import Server
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.errors import Unavailable
@@ -28,6 +27,7 @@ from rendezvous_raft.instrument.patching import versions
 from rendezvous_raft.instrument.warnings import unsupported_libraries
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.redis import connect
+from rendezvous_raft.lab.trial import LINKED_STORES
 from rendezvous_raft.monitor.checkpoints import CheckpointWriter
 from rendezvous_raft.monitor.ports import ProbeError
 from rendezvous_raft.monitor.primaries import DATABASES, connected
@@ -92,7 +92,7 @@ async def store(request, tmp_path, monkeypatch):
     monkeypatch.setattr(report, "MAPPERS", ())
     monkeypatch.setattr(DATABASES["postgres"], "drivers", {"psycopg": "psycopg"})
     monkeypatch.setattr(unsupported_libraries, "DRIVERS", {})  # Other tests need some of them.
-    store = resolve_name(DATASTORES[request.param].dev_store)(tmp_path, one_way_s=0)
+    store = resolve_name(LINKED_STORES[request.param])(tmp_path, one_way_s=0)
     try:
         await store.start()
     except GeoStoreError as error:

@@ -343,7 +343,8 @@ def test_a_read_waits_for_a_replica_that_catches_up(python, start, database, ite
         " WHERE application_name = 'patient' AND query IN ('COMMIT', 'ROLLBACK')"
     )
     with (
-        start(WAIT_MS="100000", PGAPPNAME="patient") as patient,
+        # A checkpoint arrives after the marker, and a check between both would move the read.
+        start(WAIT_MS="100000", PGAPPNAME="patient", FRESH="false") as patient,
         ThreadPoolExecutor() as pool,
         patient.counting(),
     ):
