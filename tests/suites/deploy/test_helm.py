@@ -545,7 +545,7 @@ def check_the_life_of_a_shard(directory: Path) -> None:
     started = shard("certs", "start", "s2")
     hosts = [f"shop-s2-{number}.shop-s2-nodes.shop.svc:7600" for number in range(3)]
     assert started.stdout.splitlines()[-1:] == [",".join(hosts)], started.stderr
-    assert all(f'grpc_address = "{host}"' in manifest() for host in hosts)
+    assert all(f'grpc_address\\":\\"{host}' in manifest() for host in hosts)
     assert roles_in(manifest()) == (None, WITHOUT_ROLES), "as the home shard"
     (directory / "listed").write_text("home\tactive\ns2\tdraining\n", encoding="utf-8")
     assert "s2 is draining" in shard("certs", "stop", "s2").stderr

@@ -107,6 +107,7 @@ def apply_to_both(machines, command, seen):
 @pytest.mark.parametrize(
     "seeds", [range(24), pytest.param(range(24, 1000), marks=pytest.mark.long)]
 )
+@pytest.mark.timeout(900)
 def test_runs_equal_their_members(seeds):
     seen = Counter()
     for seed in seeds:

@@ -231,7 +231,9 @@ async def check_the_doctor(monitors_client, load, path):
     announced = await announced_names(monitors_client, [route], PATIENCE_S)
     with patch("rendezvous_raft.operations.admin.diagnosis.Trial", return_value=trial):
         findings = await Diagnosis(route, monitors_client, announced, PATIENCE_S).run()
-    assert {one.result for one in findings} == {"ok"}
+    # This bare monitor offers no checkpoints. A refusal of its role would give another text.
+    assert "no monitor offers any" in findings.pop().detail
+    assert {one.result for one in findings} == {"ok"}, findings
     assert findings[-1].detail == "a monitor closed the branch"
 
 
