@@ -10,7 +10,10 @@ import pytest
 from tracking_bench import FALLBACK, answering, begin_write, context
 
 from rendezvous_raft.context import RendezvousContext, Session, workload
+from rendezvous_raft.context.deadline import note_timeout
 from rendezvous_raft.context.handling import Priority
+from rendezvous_raft.tracking.call_deadlines import primary_end_s
+from rendezvous_raft.tracking.primary_liveness import run_until
 from rendezvous_raft.tracking.read_source import NoCheckpoint, SeenMarkers, Snapshot
 from rendezvous_raft.tracking.script_session import ScriptSession
 
@@ -101,6 +104,20 @@ def test_a_caller_whose_records_cannot_be_had_fires_the_alert(server):
     use_up(server)
     server.find_records = answering(NoCheckpoint("down"))
     assert read(server, arrived(Priority.READ, CALLER)) == "no_checkpoint"
+
+
+@pytest.mark.parametrize(("timeout_s", "limit"), [(1, "caller's deadline"), (60, "the budget")])
+def test_a_warning_names_the_limit_that_has_ended_a_slow_login(
+    server, world, caplog, timeout_s, limit
+):
+    async def log_in_slowly(*_):
+        world.sleep(primary_end_s() - world.now_s)
+        await run_until(world.now_s, pytest.fail, is_async=False)
+
+    server.commit = log_in_slowly
+    note_timeout(session := arrived(Priority.READ, CALLER), timeout_s)
+    assert read(server, session) == "no_checkpoint"
+    assert limit in caplog.text.partition("allows no longer wait")[0]
 
 
 def test_a_request_that_has_fallen_back_never_returns_to_older_data(server, world):

@@ -67,7 +67,7 @@ class Checkpoint(NamedTuple):
     branch_id: str = ""
     failure: NoCheckpoint | None = None
     was_hurried: bool = False
-    """Whether a caller's deadline has caused the failure, which says nothing about the primary."""
+    """Whether a deadline or the budget has caused the failure, and not the primary."""
 
     def serves(self, since_s: float) -> bool:
         """Returns whether the checkpoint covers all that was committed before a moment."""

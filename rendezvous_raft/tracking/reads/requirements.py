@@ -36,7 +36,7 @@ from rendezvous_raft.tracking.checkpoints.required_checkpoints import (
 )
 from rendezvous_raft.tracking.checkpoints.ticket import FREE_S, Ticket
 from rendezvous_raft.tracking.gaps import EvidenceGap
-from rendezvous_raft.tracking.read_source import CheckpointWriter, RuleSettings
+from rendezvous_raft.tracking.read_source import CheckpointWriter, NoCheckpoint, RuleSettings
 from rendezvous_raft.tracking.reads.marker_checks import MarkerChecks
 from rendezvous_raft.tracking.reads.own_records import find_records
 from rendezvous_raft.tracking.reads.read_limits import ReadLimits
@@ -210,6 +210,7 @@ class Requirements:
 
     async def _take(self, plan: CheckpointPlan) -> None:
         cause, ticket = plan.writes.cause, plan.writes.ticket
+        end_s = ticket.asking_end_s() if ticket else math.inf
         checkpoint = await plan.queue.take(
             plan.writer,
             self.rule,
@@ -217,8 +218,11 @@ class Requirements:
             proceeds=self.limits.proceeds or cause.reason is not None,
             is_async=self.is_async,
             is_doubt=cause.is_doubt,
-            end_s=ticket.asking_end_s() if ticket else math.inf,
+            end_s=end_s,
         )
+        if checkpoint.was_hurried and checkpoint.ended_s >= end_s:
+            cause_text = "the budget for checkpoints allows no longer wait for the primary"
+            checkpoint = checkpoint._replace(failure=NoCheckpoint(cause_text, is_silent=True))
         if not checkpoint.was_hurried:  # Work after the response has time to try again.
             self.shared.checkpoints[plan.queue] = checkpoint
         if checkpoint.failure is None:
