@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from crowds import THREADS, Crowd
 from installations import PATIENCE_S, PRIMARY
+from support.parts import one_in_ci
 from visits import FitTrackee, IHateMoney, accepted
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(PATIENCE_S)]
@@ -48,13 +49,16 @@ class FitTrackeeWithoutCookies(FitTrackee):
         yield browser.get(path)
 
 
-async def test_pages_are_fresh_far_from_the_primary(postgres, tmp_path):
+@one_in_ci("fresh", [False, True], kept=False)
+async def test_pages_are_fresh_far_from_the_primary(postgres, tmp_path, fresh):
     crowd = Crowd(FitTrackeeWithoutCookies(), postgres, tmp_path, users=1)
     async with postgres.relay_to_primary() as link:
         await crowd.without_replica(edits=1)
         await asyncio.to_thread(postgres.require_tls_and_password)
         link.one_way_s = ROUND_TRIP_S / 2
-        async with crowd.standalone(fresh=False):
+        async with crowd.standalone(fresh=fresh):
+            # The first login takes about the whole budget, which does not limit fresh reads.
+            excused = "" if fresh else crowd.installation.output()
             await asyncio.to_thread(postgres.make_replica_stuck)
             await crowd.edit(edits=2)  # raises if a page is stale
-            assert "data may be missing" not in crowd.installation.output()
+            assert "data may be missing" not in crowd.installation.output().removeprefix(excused)
