@@ -21,6 +21,7 @@ from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.devcluster.topology import LOOPBACK
 from rendezvous_raft.lab.stores.geo import GeoStoreError, LinkedStore
 from rendezvous_raft.monitor.ports import FollowingProbe, PendingBranch, Probe, ProbeResult
+from rendezvous_raft.monitor.probes import aws
 from rendezvous_raft.monitor.settings import ProbeConfig, ProbeSettings
 from rendezvous_raft.types import BranchId, Service
 
@@ -79,6 +80,8 @@ async def linked_probe(store: LinkedStore, region: str) -> AsyncGenerator[tuple[
             for name, value in store.probe_environment.items():
                 patch.setenv(name, value)
                 patch.setattr("boto3.DEFAULT_SESSION", None)  # it keeps the keys of earlier tests
+            # On a busy machine, the stand-in for DynamoDB can take seconds for an answer.
+            patch.setattr(aws, "ANSWER_TIMEOUT_S", 60.0)
             probe = config.build()
         try:
             yield probe, link
@@ -93,7 +96,7 @@ async def find(probe: Probe, branch_ids: Iterable[str]) -> set[str]:
     for start in range(0, len(pending), probe.batch_max):
         batch = pending[start : start + probe.batch_max]
         result = await probe.find_many(batch)
-        assert not result.failed
+        assert not result.failed, result.failed
         assert {one.branch_id for one in batch} <= result.visible | result.absent
         visible |= result.visible
     return visible
