@@ -43,7 +43,7 @@ from rendezvous_raft import (
 )
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument import Rule, hold, hold_async
+from rendezvous_raft.instrument import Rule, hold, hold_async, suppress
 from rendezvous_raft.instrument.automatic import load_rules
 from rendezvous_raft.instrument.propagate import HTTP_CLIENTS, ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
@@ -402,9 +402,14 @@ def revoke_keys(urls, is_held):
         receive(hold=is_held, hold_timeout=60)
         site = flask.Flask("keys")
         site.delete("/<key>", endpoint="revoke")(lambda key: str(primary.delete(key)))
-        site.get("/<key>", endpoint="use")(lambda key: ("", 200 if replica.get(key) else 401))
-        accepted, browser = 0, {"Sec-Fetch-Site": "same-origin"}  # It takes no checkpoint.
+
+        @site.get("/<key>")
+        def use(key):
+            with suppress():  # It stands for a service without Rendezvous, so only the hold helps.
+                return "", 200 if replica.get(key) else 401
+
+        accepted = 0
         for key in range(200):
             assert site.test_client().delete(f"/{key}").text == "1"
-            accepted += site.test_client().get(f"/{key}", headers=browser).status_code == 200
+            accepted += site.test_client().get(f"/{key}").status_code == 200
         return accepted

@@ -25,6 +25,9 @@ def test_a_wait_a_fallback_and_a_timeout_get_a_span_and_a_healthy_replica_none(r
             assert span["attributes"].pop("rendezvous.service") == "shop"
             assert span["attributes"].pop("rendezvous.region") == "us"
             assert span["attributes"]["db.system.name"] == "postgresql"
+        # A page view gets a span if its checkpoint takes 25 ms, as the first one of a process can.
+        slow_checkpoint = {"rendezvous.outcome": "visible", "rendezvous.cause": "checkpoint"}
+        own = [one for one in own if not slow_checkpoint.items() <= one["attributes"].items()]
         names = "rendezvous.outcome", "rendezvous.reason"
         return is_found, [list(filter(None, map(one["attributes"].get, names))) for one in own]
 

@@ -142,8 +142,12 @@ def test_a_release_of_the_previous_chart_upgrades_with_its_values_and_rolls_back
     release.settle()
     load = Load(release, "load")
 
-    def upgrade(*flags):
-        release.helm("upgrade", "rendezvous", CHART, "--values=-", *flags, stdin=json.dumps(values))
+    def upgrade(*flags, **options):
+        words = "upgrade", "rendezvous", CHART, "--values=-", *flags
+        return release.helm(*words, stdin=json.dumps(values), **options)
+
+    old_image = upgrade(f"--set=image.tag={PREVIOUS_RELEASE}", check=False)
+    assert "the image is older than this chart" in refusal(old_image)
 
     upgrade("--set=nodeSelector.disk=none", "--no-hooks")
     await_pods(lambda: "rendezvous-2" not in release.ready(), "the rollout")
@@ -155,10 +159,12 @@ def test_a_release_of_the_previous_chart_upgrades_with_its_values_and_rolls_back
     release.settle()
     load.check("upgrade from the previous release")
 
-    # The previous release knows all commands of this one, so the way back stays open.
-    release.helm("rollback", "rendezvous", "1")
-    release.settle()
-    load.check("roll back a finished upgrade")
+    # The leader has activated commands that the previous release does not know.
+    before = release.ready()
+    rollback = release.helm("rollback", "rendezvous", "1", check=False)
+    assert "cannot read the data" in refusal(rollback)
+    load.check("refuse to roll back a finished upgrade")
+    assert release.ready() == before
     assert not load.lost()
 
 
