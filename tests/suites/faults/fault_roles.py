@@ -167,6 +167,7 @@ class MysqlRoles(_SqlRoles):
     def show_replication(self):
         right = "REPLICATION CLIENT" if self.is_oracle else "SLAVE MONITOR"
         self.admin(OLD, f"GRANT {right} ON *.* TO app, writer")
+        until_sync(lambda: right in str(self.admin(NEW, "SHOW GRANTS FOR app")), timeout_s=60)
 
     def promote(self):
         self.admin(NEW, "STOP REPLICA", "RESET REPLICA ALL", "SET GLOBAL read_only = 0")

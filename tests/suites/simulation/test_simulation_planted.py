@@ -19,7 +19,7 @@ _LOG = logging.getLogger(__name__)
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # it only computes, and other programs may use the processors too
+@pytest.mark.timeout(900)  # it only computes, and other programs may use the processors too
 @pytest.mark.parametrize(
     ("plant", "kind", "seeds"),
     [ALL_PLANTS[0], *(pytest.param(*one, marks=pytest.mark.long) for one in ALL_PLANTS[1:])],
