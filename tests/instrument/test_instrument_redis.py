@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import redis
@@ -27,6 +28,7 @@ from rendezvous_raft import (
     use_context,
 )
 from rendezvous_raft.client.evidence import reads_without_evidence
+from rendezvous_raft.cluster.node.housekeeping import Housekeeping
 from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.instrument import NotSupported, Rule, confirm_writes, suppress
@@ -542,6 +544,8 @@ def test_a_read_does_not_repeat_a_wait(
     store: redis.Redis, rendezvous_server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rendezvous_raft.tracking.reads.required_writes.ASK_AGAIN_S", 600.0)
+    # A pulse raises the revision too, at any moment.
+    monkeypatch.setattr(Housekeeping, "run_once", AsyncMock())
 
     def waits(*keys: str) -> int:
         """Returns how many of these reads ask the node for the branches of their service."""
