@@ -99,7 +99,10 @@ def started(environment, *arguments, **options):
 
 
 @pytest.mark.timeout(150)
-@pytest.mark.parametrize(("traced", "standalone"), [("", "true"), ("with OpenTelemetry", "false")])
+@pytest.mark.parametrize(
+    ("traced", "standalone"),
+    [("", "true"), pytest.param("with OpenTelemetry", "false", marks=pytest.mark.long)],
+)
 async def test_every_reader_sees_the_write(traced, standalone, environment):
     environment |= {"TRACED": traced, "RENDEZVOUS_STANDALONE": standalone}
     celery = ["-m", "celery", "-q", "-A", "shop", "worker", "-c", "2", "--without-mingle"]

@@ -225,7 +225,7 @@ async def test_each_driver_sets_up_and_checks_a_standalone_application(store, mo
     assert "they are standalone" in said
 
 
-@pytest.mark.parametrize("store", ["postgres", "mysql"], indirect=True)
+@pytest.mark.parametrize("store", ["postgres", pytest.param("mysql", marks=LONG)], indirect=True)
 @pytest.mark.usefixtures("no_cluster")
 async def test_a_missing_table_or_permission_is_named(store):
     user = {"postgres": "PASSWORD", "mysql": "IDENTIFIED BY"}[store.name]
@@ -265,6 +265,7 @@ async def test_the_remedy_for_an_unlogged_table_works(store):
     assert "carts" not in await command("doctor", primary)
 
 
+@LONG
 @pytest.mark.parametrize("store", ["redis"], indirect=True)
 async def test_wrong_names_users_and_monitors_are_named(store, monkeypatch):
     primary, replica = urls_of(store)
@@ -296,6 +297,7 @@ async def test_wrong_names_users_and_monitors_are_named(store, monkeypatch):
         assert not still_open.strip()
 
 
+@LONG
 @pytest.mark.parametrize("store", ["redis"], indirect=True)
 async def test_both_modes_check_the_rights_and_the_eviction_of_redis(store):
     primary, replica = urls_of(store)
@@ -508,6 +510,7 @@ async def test_doctor_says_what_follows_from_refused_functions(store, monkeypatc
     assert "cannot fall back to the primary, so it waits for up to 0.2 s" in lines[3]
 
 
+@LONG
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
 @pytest.mark.usefixtures("no_cluster")
 async def test_doctor_runs_the_same_steps_with_the_rules_of_a_cluster(store, monkeypatch):

@@ -7,7 +7,6 @@ import asyncio
 import pytest
 from crowds import THREADS, Crowd
 from installations import PATIENCE_S, PRIMARY
-from support.parts import one_in_ci
 from visits import FitTrackee, IHateMoney, accepted
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(PATIENCE_S)]
@@ -49,7 +48,8 @@ class FitTrackeeWithoutCookies(FitTrackee):
         yield browser.get(path)
 
 
-@one_in_ci("fresh", [False, True], kept=False)
+@pytest.mark.long(reason="starts a large application three times, with 20 s of CPU time")
+@pytest.mark.parametrize("fresh", [False, True])
 async def test_pages_are_fresh_far_from_the_primary(postgres, tmp_path, fresh):
     crowd = Crowd(FitTrackeeWithoutCookies(), postgres, tmp_path, users=1)
     async with postgres.relay_to_primary() as link:

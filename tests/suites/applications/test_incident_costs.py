@@ -25,6 +25,7 @@ WHERE userid = 'app'::regrole AND query ~ '^SELECT .*FROM ' AND query !~ 'rendez
 """Counts the application's queries, without markers, checkpoints and the set-up of connections."""
 
 
+@pytest.mark.long(reason="a real application and a cluster serve concurrent users for minutes")
 async def test_lag_and_an_outage_have_a_bounded_price(postgres, tmp_path):
     crowd = Crowd(IHateMoney(), postgres, tmp_path, users=USERS)
     await crowd.without_replica(edits=EDITS)

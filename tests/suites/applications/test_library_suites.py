@@ -48,9 +48,10 @@ def sqlalchemy(installation):
     )
 
 
+@pytest.mark.long(reason="runs hundreds of tests twice, which takes a minute of CPU time")
 @pytest.mark.parametrize(
     ("suite", "passed_min", "marked_min"),
-    [(django, 180, 90), pytest.param(sqlalchemy, 800, 120, marks=pytest.mark.long)],
+    [(django, 180, 90), (sqlalchemy, 800, 120)],
     ids=["django", "sqlalchemy"],
 )
 async def test_each_difference_is_explained(suite, passed_min, marked_min, postgres, tmp_path):

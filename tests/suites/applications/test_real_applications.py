@@ -19,7 +19,7 @@ from installations import (
     wait_until_listening,
 )
 from redis import Redis
-from visits import APPLICATIONS, Addresses, MLflow, Prefect
+from visits import APPLICATIONS, Addresses, MLflow
 
 from rendezvous_raft.devcluster.topology import free_ports
 
@@ -48,7 +48,7 @@ class Run:
 @pytest.mark.parametrize(
     "application",
     [
-        pytest.param(one, marks=[pytest.mark.long] * isinstance(one, Prefect | MLflow))
+        pytest.param(one, marks=[pytest.mark.long] * (one.name != "ihatemoney"))
         for one in (*APPLICATIONS, MLflow())
     ],
     ids=lambda one: one.name,

@@ -332,6 +332,7 @@ def bucket(moto_place):
     asyncio.run(store.probe.close())
 
 
+@pytest.mark.long(reason="takes 20 s of CPU time")
 @settings(quick, max_examples=20)
 @given(calls=st.lists(bucket_calls(), min_size=3, max_size=6))
 @example(calls=[("bytes", "a", b"%d" % number, {}) for number in range(35)])

@@ -33,6 +33,7 @@ from rendezvous_raft.operations.cli.app import app
 from rendezvous_raft.types import Role, Standing
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+LONG = pytest.mark.long(reason="restarts all nodes and runs many commands, with 15 s of CPU time")
 
 ROOT = Path(__file__).resolve().parents[3]
 GUIDE = "".join(
@@ -327,6 +328,7 @@ async def test_a_member_has_diverged(running: Site, first: int, last: int, kept:
     await check_complete(site, "before", kept)
 
 
+@LONG
 async def test_a_majority_is_lost(running: Site) -> None:
     old = await running.status()
     await running.lose("ap-1")
@@ -336,6 +338,7 @@ async def test_a_majority_is_lost(running: Site) -> None:
     assert new.cluster_identity != old.cluster_identity
 
 
+@LONG
 async def test_all_members_are_lost_or_their_data_is_wrong(running: Site) -> None:
     await running.follow("All members are lost", last=1)
     await running.write("wrong")

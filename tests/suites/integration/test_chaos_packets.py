@@ -17,7 +17,8 @@ from chaos.running import harness, history, network, packets, scenario
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("family", ["ipv4", pytest.param("ipv6", marks=pytest.mark.long)])
+@pytest.mark.long(reason="a cluster runs under load for a minute")
+@pytest.mark.parametrize("family", ["ipv4", "ipv6"])
 def test_the_cluster_survives_each_fault_of_packets(tmp_path: Path, seed: int, family: str) -> None:
     if reason := network.problem():
         pytest.skip(reason)

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 import pytest
 from support.cluster import activate_commands, start_server
 from support.ordinary_stores import MongoDbStore, MysqlStore, PostgresStore, RedisStore
+from support.parts import one_in_ci
 from support.waiting import until
 
 from rendezvous_raft import AsyncClient, RendezvousError
@@ -60,7 +61,7 @@ async def start_monitor(stack, client, store):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("kind", [PostgresStore, MysqlStore, RedisStore, MongoDbStore])
+@one_in_ci("kind", [PostgresStore, MysqlStore, RedisStore, MongoDbStore], PostgresStore)
 async def test_a_replica_that_has_caught_up_frees_the_evicted_requests(kind, tmp_path):
     # semantics: T9, T9.3
     async with AsyncExitStack() as stack:

@@ -34,18 +34,21 @@ def test_the_package_exports_only_public_names():
     assert {f"rendezvous_raft.{one}" for one in resolve_name("rendezvous_raft").__all__} <= listed
 
 
+MISTAKES = [
+    ("docs/sdk.md", "import Client", "import Client, Klient", "Klient, which does not exist"),
+    ("docs/sdk.md", "import confirm_writes", "import WriteTracker", "which the list lacks"),
+    ("examples/blog/servers.py", "lab.stores", "devcluster.stores", "which does not exist"),
+    ("examples/celery_worker.py", "    Overloaded,", "    Overlooked,", "Overlooked, which"),
+    (PAGE, "`WaitOutcome`, ", "", "uses the type rendezvous_raft.types.WaitOutcome"),
+    (PAGE, "`BranchId`, ", "`BranchId`, `LeaseId`, ", "no page or example shows"),
+    (PAGE, "`BranchId`, ", "`BranchId`, `MemberId`, ", "MemberId does not exist"),
+    (PAGE, "`advance`", "`rewind`", "ServerClock has no member rewind"),
+]
+
+
 @pytest.mark.parametrize(
     ("file", "old", "new", "problem"),
-    [
-        ("docs/sdk.md", "import Client", "import Client, Klient", "Klient, which does not exist"),
-        ("docs/sdk.md", "import confirm_writes", "import WriteTracker", "which the list lacks"),
-        ("examples/blog/servers.py", "lab.stores", "devcluster.stores", "which does not exist"),
-        ("examples/celery_worker.py", "    Overloaded,", "    Overlooked,", "Overlooked, which"),
-        (PAGE, "`WaitOutcome`, ", "", "uses the type rendezvous_raft.types.WaitOutcome"),
-        (PAGE, "`BranchId`, ", "`BranchId`, `LeaseId`, ", "no page or example shows"),
-        (PAGE, "`BranchId`, ", "`BranchId`, `MemberId`, ", "MemberId does not exist"),
-        (PAGE, "`advance`", "`rewind`", "ServerClock has no member rewind"),
-    ],
+    [MISTAKES[0], *(pytest.param(*one, marks=pytest.mark.long) for one in MISTAKES[1:])],
 )
 def test_the_check_finds_a_list_that_is_out_of_step(modules, tmp_path, file, old, new, problem):
     for directory in ("docs", "examples"):
