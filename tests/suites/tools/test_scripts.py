@@ -289,7 +289,8 @@ def test_ci_runs_every_stage_and_fails_if_one_does(checkout: Path, failing: str)
     for script in filter(Path.is_file, (checkout / "scripts").rglob("*")):
         script.write_text('#!/bin/sh\ncase "$0 $*" in *"$FAILING"*) exit 1 ;; esac\n')
     (checkout / "scripts" / "_environment.sh").write_text(
-        'environment() { :; }\nuse_python_of_image() { [ "$FAILING" != "test --seed" ]; }\n'
+        "environment() { :; }\npython() { :; }\n"
+        'use_python_of_image() { [ "$FAILING" != "test --seed" ]; }\n'
     )
     path = f"{checkout / 'bin'}:{os.environ['PATH']}"
     done = run(checkout, ".ci/run", PATH=path, FAILING=failing or "nothing")
