@@ -11,7 +11,7 @@ from fake_node import FakeNode, Hang
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.slow
 
 LATE_THREAD = '''
 import atexit

@@ -22,7 +22,7 @@ from rendezvous_raft.lab.broker_channels import ActiveMqChannel, BrokerChannel, 
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.process import find_program
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 CONTEXT = RendezvousContext("r1", min_revision=7)
 

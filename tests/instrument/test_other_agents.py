@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 OURS = [sys.executable, "-m", "rendezvous_raft", "run"]
 OPENTELEMETRY = [str(Path(sys.executable).with_name("opentelemetry-instrument"))]

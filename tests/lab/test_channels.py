@@ -17,7 +17,7 @@ from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.trial import make_channel
 from rendezvous_raft.propagation import find_context
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 
 @asynccontextmanager

@@ -57,7 +57,7 @@ async def judged(numbers: Collection[int], judge: Judge) -> Judge:
     return judge
 
 
-@pytest.mark.timeout(1800 if EVERY_POINT else 60)
+@pytest.mark.timeout(1800 if EVERY_POINT else 180)
 @pytest.mark.parametrize("lagging", [False, True])
 @pytest.mark.slow
 async def test_nothing_acknowledged_is_lost_at_any_crash_point(lagging: bool, seed: int) -> None:

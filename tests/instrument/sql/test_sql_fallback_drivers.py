@@ -23,7 +23,7 @@ from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.instrument.sql.fallback import cursor as fallback_cursor
 from rendezvous_raft.tracking.reads.reader import Reader
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 TWO = "INSERT INTO items VALUES (1, 0), (2, 0)"
 

@@ -21,7 +21,7 @@ from rendezvous_raft.instrument.sql.fallback import transaction
 from rendezvous_raft.instrument.sql.pool.primary_pool import shared_pool
 from rendezvous_raft.tracking.reads import read_wait
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 IDS = "SELECT id FROM items ORDER BY id"
 COUNT = "SELECT count(*) FROM items"

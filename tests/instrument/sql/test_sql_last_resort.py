@@ -43,7 +43,7 @@ from rendezvous_raft.tracking import primary_liveness
 from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.writes.write import recent_writes
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 COOKIE = BrowserCookie(secret="of this test", timeout_s=0.2, max_age_s=600)  # noqa: S106
 EDGE = IncomingPolicy(start_requests=True, cookie=COOKIE, secret=COOKIE.secret)

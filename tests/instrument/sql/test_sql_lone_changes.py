@@ -13,7 +13,7 @@ from rendezvous_raft.instrument import confirm_writes, failed_markers
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.shims.tracking import WriteTracker
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 
 def request():

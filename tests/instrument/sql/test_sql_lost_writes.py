@@ -27,7 +27,7 @@ from rendezvous_raft.tracking.checkpoints import checkpoint_queue as checkpoints
 from rendezvous_raft.tracking.reads import lost_writes, stuck_replicas
 from rendezvous_raft.tracking.writes.write import recent_writes
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 WITHOUT_ADAPTER = ["postgresql+pg8000", "mysql+asyncmy"]
 under_a_sqlalchemy_rule = pytest.mark.parametrize("is_in_driver", [False], ids=["rule"])

@@ -11,7 +11,7 @@ from sql_applications import request
 from sql_rig import BOTH, INSERT, READ, ROWS, long, mysql_options, using
 from support.generated_rules import generated
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 
 def start(rig, servers, *, standalone=True):

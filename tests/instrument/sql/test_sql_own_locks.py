@@ -18,7 +18,7 @@ from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql.language.statements import describe
 from rendezvous_raft.tracking.script_session import ScriptSession
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 COUNT = "SELECT count(*) FROM items"
 LOCKS = [

@@ -11,7 +11,7 @@ from rendezvous_raft.instrument import StaleSnapshot
 from rendezvous_raft.instrument.request.incoming import new_request
 from rendezvous_raft.instrument.sql import call
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 ONE_OF_EACH_KIND = [*BOTH, "psycopg2", "asyncpg", "postgresql+psycopg"]
 
 

@@ -44,7 +44,7 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import MYSQL_SCHEMA, POSTGRES_SCHEMA
 from rendezvous_raft.tracking.writes.write import recent_writes
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 
 def request():

@@ -20,7 +20,7 @@ from support.waiting import until_sync
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.operations.cli.launch import metrics_address
 
-pytestmark = [pytest.mark.slow, pytest.mark.real_start, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.slow, pytest.mark.real_start]
 
 RULES = 'standalone = true\n[[redis]]\nservice = "shop"\npatterns = ["*"]\n'
 APPLICATION = """

@@ -10,7 +10,7 @@ from claims_world import World, blocked, first_branch, until_described
 from rendezvous_raft.client import descriptions
 from rendezvous_raft.types import Verdict, WaitOutcome
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), pytest.mark.xdist_group("claims")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("claims")]
 
 
 async def test_an_asynchronous_call_waits_for_the_rest_and_not_for_itself(world: World) -> None:

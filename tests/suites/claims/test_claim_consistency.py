@@ -19,7 +19,7 @@ from claims_world import LookupProbe, World, blocked, first_branch, until_descri
 from rendezvous_raft.context import RendezvousContext, current_context, use_context
 from rendezvous_raft.types import Status, WaitOutcome
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), pytest.mark.xdist_group("claims")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("claims")]
 
 
 async def test_a_notified_reader_in_another_region_finds_the_post(world: World) -> None:

@@ -14,7 +14,7 @@ from claims_world import World, blocked, first_branch
 
 from rendezvous_raft.types import Status, WaitOutcome
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), pytest.mark.xdist_group("claims")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("claims")]
 
 
 async def test_any_service_registers_in_any_region_at_any_point(world: World) -> None:

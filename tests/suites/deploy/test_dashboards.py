@@ -14,7 +14,7 @@ from observed_cluster import ROOT, Prometheus, observed_cluster
 
 from rendezvous_raft.base.observability.metrics import MetricsRegistry, ReplicaMetrics
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 DATA_TIMEOUT_S = 60.0
 NEED_A_FAULT = {

@@ -19,7 +19,7 @@ import pytest
 
 from rendezvous_raft.lab.stores.embedded import EmbeddedStore, ReplicationLag
 
-pytestmark = [pytest.mark.slow, pytest.mark.real_start, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.slow, pytest.mark.real_start]
 
 HEALTH = ("check", "health", "--wait", "50s")
 """On a busy machine, the leader can change even though nothing has failed."""

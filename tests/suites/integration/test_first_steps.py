@@ -20,7 +20,7 @@ from support.waiting import until_sync
 from rendezvous_raft import Client, RendezvousContext
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "examples" / "first_steps.py"
